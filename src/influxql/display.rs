@@ -265,6 +265,7 @@ impl Display for SelectStatement {
         write_clause(f, " FROM ", &self.sources)?;
         write_clause(f, " WHERE ", self.condition.as_slice())?;
         write_clause(f, " GROUP BY ", &self.dimensions)?;
+        write_clause(f, if self.dimensions.is_empty() { " GROUP BY " } else { ", " }, &self.computed_tags)?;
         match self.fill {
             Fill::Null => {}
             Fill::None => f.write_str(" fill(none)")?,
@@ -279,6 +280,7 @@ impl Display for SelectStatement {
         write_clause(f, " HAVING ", self.having.as_slice())?;
         write_clause(f, " ORDER BY ", &self.sort_fields)?;
         write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])?;
+        write_clause(f, " SORDER BY ", &self.series_order)?;
         write_limit_clauses(f, &[("SLIMIT", self.slimit), ("SOFFSET", self.soffset)])?;
         match &self.time_zone {
             Some(name) => write!(f, " TZ({})", quote_string(name)),
@@ -291,9 +293,16 @@ impl Display for Field {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "{}", self.expr)?;
         match &self.alias {
+            _ if self.keeps_names() => f.write_str(" AS *"),
             Some(alias) => write!(f, " AS {}", quote_ident(alias)),
             None => Ok(()),
         }
+    }
+}
+
+impl Display for SeriesSortField {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{} {}", self.expr, if self.ascending { "ASC" } else { "DESC" })
     }
 }
 
@@ -358,8 +367,11 @@ impl Display for VarRef {
 
 impl Display for Call {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        if self.name == CASE {
-            return write_case(f, &self.args);
+        match (self.name.as_str(), self.args.as_slice()) {
+            (CASE, arguments) => return write_case(f, arguments),
+            (CAST, [value, Expr::String(kind)]) => return write!(f, "CAST({value} AS {kind})"),
+            (IS_NULL, [value]) => return write!(f, "{value} IS NULL"),
+            _ => {}
         }
         // `distinct` is a keyword that may begin a call.
         let name = if self.name == "distinct" { self.name.clone() } else { quote_ident(&self.name) };
@@ -387,7 +399,11 @@ impl Display for Expr {
         match self {
             Self::VarRef(var) => write!(f, "{var}"),
             Self::Call(call) => write!(f, "{call}"),
-            Self::Binary(binary) => write!(f, "{} {} {}", binary.left, binary.op.symbol(), binary.right),
+            Self::Binary(binary) => match (binary.left.arguments_of(IS_NULL), &binary.right) {
+                (Some([value]), Self::Boolean(true)) => write!(f, "{value} IS NULL"),
+                (Some([value]), Self::Boolean(false)) => write!(f, "{value} IS NOT NULL"),
+                _ => write!(f, "{} {} {}", binary.left, binary.op.symbol(), binary.right),
+            },
             Self::Paren(inner) => write!(f, "({inner})"),
             Self::Wildcard(WildcardKind::All) => f.write_char('*'),
             Self::Wildcard(WildcardKind::Field) => f.write_str("*::field"),

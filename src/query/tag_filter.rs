@@ -86,7 +86,8 @@ pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
 }
 
 fn reject_calls(expr: &Expr) -> Result<()> {
-    match find_map(expr, |it| if let Expr::Call(call) = it { Some(call) } else { None }) {
+    match find_map(expr, |it| matches!(it, Expr::Call(_) | Expr::Months(_)).then_some(it)) {
+        Some(months @ Expr::Months(_)) => bail!("invalid duration: {months} can only be added to a time"),
         Some(call) => Err(QueryError::statement(format!("invalid function call in condition: {call}"))),
         None => Ok(()),
     }

@@ -19,7 +19,7 @@ pub(crate) fn result_time(start: i64) -> i64 {
 }
 
 /// `time(every, offset)` in nanoseconds. `every` is positive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Interval {
     /// For calendar windows, the length that they would have if every month had 31 days.
     pub every: i64,
@@ -41,6 +41,19 @@ impl Interval {
 
     pub fn is_calendar(self) -> bool {
         self.months.is_some()
+    }
+
+    pub(crate) fn months(self) -> Option<i64> {
+        self.months.map(|(months, _)| months.into())
+    }
+
+    /// Returns whether the length is always a whole number of windows.
+    pub(crate) fn is_multiple_of(self, window: Self) -> bool {
+        match (self.is_calendar(), window.is_calendar()) {
+            (true, false) => DAY % window.every == 0,
+            (false, true) => false,
+            _ => self.every % window.every == 0,
+        }
     }
 
     /// Returns windows of length `every` with the same offset. They are these windows if the length is equal.

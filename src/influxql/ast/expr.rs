@@ -1,8 +1,12 @@
 //! Expression nodes of the syntax tree.
 
 /// The name of the call that represents `CASE`. Its arguments are pairs of a condition and a value, then the
-/// optional `ELSE` value. Without arguments, it is `NULL`. All other names are lower case.
+/// optional `ELSE` value. Without arguments, it is `NULL`. The names of written calls are lower case.
 pub const CASE: &str = "CASE";
+/// The name of the call that represents `CAST`. Its arguments are the value and the name of the type.
+pub const CAST: &str = "CAST";
+/// `x IS NULL` compares a call of this name on `x` with `true`, and `x IS NOT NULL` with `false`.
+pub const IS_NULL: &str = "IS NULL";
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
@@ -24,7 +28,7 @@ pub enum Expr {
     Boolean(bool),
     /// Nanoseconds.
     Duration(i64),
-    /// A calendar length such as `3mo` or `1y`. Occurs only in GROUP BY.
+    /// A calendar length such as `3mo` or `1y`.
     Months(i64),
     /// Nanoseconds since the Unix epoch. Produced only by rewrites, never by the parser.
     Time(i64),

@@ -164,6 +164,8 @@ pub struct SelectStatement {
     /// Shared because it can be large, and statements are cloned to qualify their sources.
     pub condition: Option<Arc<Expr>>,
     pub dimensions: Vec<Dimension>,
+    /// The items of GROUP BY that have an alias.
+    pub computed_tags: Vec<Field>,
     pub fill: Fill,
     pub having: Option<Expr>,
     /// Empty means ascending by time.
@@ -171,6 +173,8 @@ pub struct SelectStatement {
     /// Rows per series; 0 is no limit.
     pub limit: u64,
     pub offset: u64,
+    /// The keys of SORDER BY.
+    pub series_order: Vec<SeriesSortField>,
     /// Maximum number of series; 0 is no limit.
     pub slimit: u64,
     pub soffset: u64,
@@ -181,7 +185,21 @@ pub struct SelectStatement {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Field {
     pub expr: Expr,
+    /// Empty for `AS *`.
     pub alias: Option<String>,
+}
+
+impl Field {
+    /// Returns whether the columns of a wildcard are named after their fields.
+    pub fn keeps_names(&self) -> bool {
+        self.alias.as_deref() == Some("")
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct SeriesSortField {
+    pub expr: Expr,
+    pub ascending: bool,
 }
 
 /// One item of GROUP BY: a `VarRef`, `Wildcard`, `Regex`, or the call `time(…)`.
@@ -534,7 +552,21 @@ impl SelectStatement {
             || self.having.is_some()
             || self.sorts_by_values()
             || self.fill.is_carry()
+            || self.has_series_clauses()
             || self.subqueries().any(Self::has_extended_clauses)
+    }
+
+    /// Returns whether the statement has computed tags, SORDER BY or `AS *`.
+    pub fn has_series_clauses(&self) -> bool {
+        !self.computed_tags.is_empty()
+            || !self.series_order.is_empty()
+            || self.fields.iter().any(Field::keeps_names)
+    }
+
+    /// Returns the expressions of the select list, the computed tags, HAVING and SORDER BY.
+    pub fn values(&self) -> impl Iterator<Item = &Expr> {
+        let named = self.fields.iter().chain(&self.computed_tags).map(|field| &field.expr);
+        named.chain(&self.having).chain(self.series_order.iter().map(|key| &key.expr))
     }
 
     /// Returns whether the statement or a subquery limits rows or series that `ORDER BY` or `HAVING` has
@@ -545,7 +577,10 @@ impl SelectStatement {
     }
 
     fn chooses_by_value(&self) -> bool {
-        self.having.is_some() || self.sorts_by_values() || self.subqueries().any(Self::chooses_by_value)
+        self.having.is_some()
+            || self.sorts_by_values()
+            || !self.series_order.is_empty()
+            || self.subqueries().any(Self::chooses_by_value)
     }
 
     /// Returns the subqueries in the FROM clause.

@@ -1,4 +1,4 @@
-//! Parses `IN`, `NOT IN` and `CASE`. Their words are recognized only where a name would be a syntax error.
+//! Parses `IN`, `IS NULL`, `CAST` and `CASE`, whose words count only where a name would be a syntax error.
 
 use super::expression::{Operand, balance, check_depth, join};
 use super::*;
@@ -78,6 +78,28 @@ impl Parser<'_> {
         check_depth(Expr::Paren(Box::new(chain)), height + 1)
     }
 
+    /// Parses the rest of a condition after `value IS`.
+    pub(super) fn parse_null_test(&mut self, (value, height): Operand) -> Result<Operand> {
+        let is_negated = self.consume_word("not");
+        if !self.consume_word("null") {
+            return Err(ParseError::expected(&self.next(), &["NULL"]));
+        }
+        self.count_nodes(2)?;
+        join(BinaryOp::Equal, (Expr::call(IS_NULL, vec![value]), height + 1), (Expr::Boolean(!is_negated), 1))
+    }
+
+    /// Parses the rest of an expression after `CAST(`.
+    pub(super) fn parse_cast(&mut self) -> Result<Operand> {
+        const TYPES: [&str; 5] = ["float", "integer", "unsigned", "string", "boolean"];
+        let (value, height) = self.parse_expr_with_height()?;
+        self.expect(Token::As)?;
+        let lexeme = self.next();
+        let kind = TYPES.into_iter().find(|kind| lexeme.is_word(kind));
+        let kind = kind.ok_or_else(|| ParseError::expected(&lexeme, &TYPES))?;
+        self.expect(Token::CloseParen)?;
+        check_depth(Expr::call(CAST, vec![value, Expr::String(kind.into())]), height + 1)
+    }
+
     /// Returns whether the word `case`, which was just consumed, is followed by something that cannot follow
     /// a name.
     pub(super) fn begins_case(&self) -> bool {
@@ -85,6 +107,11 @@ impl Parser<'_> {
         let next = ahead();
         match next.token {
             Token::Ident if next.is_word("fill") || next.is_word("tz") => ahead().token != Token::OpenParen,
+            Token::Ident if next.is_word("sorder") => ahead().token != Token::By,
+            Token::Ident if next.is_word("is") => {
+                let after = ahead();
+                !after.is_word("null") && !after.is_word("not")
+            }
             Token::Ident => !["not", "having", "then", "else"].iter().any(|word| next.is_word(word)),
             // Without a space, this is a call.
             Token::OpenParen => self.scanner.peek() != Some('('),

@@ -17,13 +17,17 @@ impl Parser<'_> {
         loop {
             let Some(operator) = self.next().token.operator() else {
                 self.unread();
-                let Some(op) = self.parse_list_operator() else {
+                let list_operator = self.parse_list_operator();
+                if list_operator.is_none() && !self.consume_word("is") {
                     return group_by_precedence(operands, operators);
-                };
-                // The left side of IN reaches back to the last AND or OR.
+                }
+                // The left side of IN or IS reaches back to the last AND or OR.
                 let start = operators.iter().rposition(|op| op.precedence() < 3).map_or(0, |at| at + 1);
                 let left = group_by_precedence(operands.split_off(start), operators.split_off(start))?;
-                operands.push(self.parse_list(&left, op)?);
+                operands.push(match list_operator {
+                    Some(op) => self.parse_list(&left, op)?,
+                    None => self.parse_null_test(left)?,
+                });
                 continue;
             };
             let operand = if operator.is_regex() {
@@ -87,7 +91,7 @@ impl Parser<'_> {
             },
             Token::True => Expr::Boolean(true),
             Token::False => Expr::Boolean(false),
-            Token::Duration => match parse_months(&lexeme.text).filter(|_| self.is_in_group_by) {
+            Token::Duration => match parse_months(&lexeme.text) {
                 Some(months) => Expr::Months(months.map_err(ParseError::new)?),
                 None => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
             },
@@ -137,6 +141,9 @@ impl Parser<'_> {
 
     /// Parses the arguments of a call, after its opening parenthesis.
     fn parse_call(&mut self, name: String) -> Result<Operand> {
+        if name == "cast" {
+            return self.descend(Self::parse_cast);
+        }
         let (args, height) = self.descend(Self::parse_arguments)?;
         check_depth(Expr::Call(Call { name, args }), height + 1)
     }

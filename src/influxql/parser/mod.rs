@@ -83,8 +83,6 @@ struct Parser<'a> {
     nodes: usize,
     /// Once this is exceeded, the input appears to end, and the result is discarded.
     budget: MemoryBudget,
-    /// Whether calendar lengths such as `1mo` are allowed.
-    is_in_group_by: bool,
     /// Whether the statement so far contains `SET`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
     /// Positions of the tokens that an error must not quote.
@@ -117,7 +115,6 @@ impl<'a> Parser<'a> {
             depth: 0,
             nodes: 0,
             budget: MemoryBudget::UNLIMITED,
-            is_in_group_by: false,
             is_in_secret_clause: false,
             secrets: Vec::new(),
             is_after_user_name: false,

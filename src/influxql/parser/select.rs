@@ -21,23 +21,30 @@ impl Parser<'_> {
         self.expect(Token::From)?;
         let sources = self.parse_sources(true)?;
         let condition = self.parse_condition()?;
-        self.is_in_group_by = true;
-        let dimensions = self.parse_dimensions()?;
-        self.is_in_group_by = false;
+        let (dimensions, computed_tags) = self.parse_dimensions(true)?;
         let fill = self.parse_fill()?;
         let having = self.parse_having()?;
+        // SORDER BY may stand anywhere among the clauses for rows.
+        let mut series_order = Vec::new();
+        self.parse_series_order(&mut series_order)?;
         let sort_fields = self.parse_sort_fields()?;
+        self.parse_series_order(&mut series_order)?;
+        let limit = self.parse_optional_count(Token::Limit)?;
+        let offset = self.parse_optional_count(Token::Offset)?;
+        self.parse_series_order(&mut series_order)?;
         let select = SelectStatement {
             fields,
             target,
             sources,
             condition: condition.map(Arc::new),
             dimensions,
+            computed_tags,
             fill,
             having,
             sort_fields,
-            limit: self.parse_optional_count(Token::Limit)?,
-            offset: self.parse_optional_count(Token::Offset)?,
+            limit,
+            offset,
+            series_order,
             slimit: self.parse_optional_count(Token::Slimit)?,
             soffset: self.parse_optional_count(Token::Soffset)?,
             time_zone: self.parse_time_zone()?,
@@ -86,9 +93,13 @@ impl Parser<'_> {
                 expr
             }
         };
-        let alias = if self.consume_if(Token::As) { Some(self.parse_ident()?) } else { None };
+        let alias = match self.consume_if(Token::As) {
+            true if matches!(expr, Expr::Call(_)) && self.consume_if(Token::Multiply) => Some(String::new()),
+            true => non_empty(self.parse_ident()?),
+            false => None,
+        };
         self.skip_space();
-        Ok(Field { expr, alias: alias.and_then(non_empty) })
+        Ok(Field { expr, alias })
     }
 
     fn parse_target(&mut self, required: bool) -> Result<Option<Target>> {
@@ -148,19 +159,43 @@ impl Parser<'_> {
         if self.consume_if(Token::Where) { Ok(Some(self.parse_expr()?)) } else { Ok(None) }
     }
 
-    pub(super) fn parse_dimensions(&mut self) -> Result<Vec<Dimension>> {
+    /// Returns the items of GROUP BY without an alias, and those with one.
+    pub(super) fn parse_dimensions(&mut self, allows_aliases: bool) -> Result<(Vec<Dimension>, Vec<Field>)> {
         if !self.consume_if(Token::Group) {
-            return Ok(Vec::new());
+            return Ok(Default::default());
         }
         self.expect(Token::By)?;
-        self.comma_separated(|parser| {
+        let mut items = self.comma_separated(|parser| {
             let expr = match parser.parse_regex()? {
                 Some(regex) => Expr::Regex(regex),
                 None => parser.parse_expr()?,
             };
+            let has_alias = allows_aliases && parser.consume_if(Token::As);
+            let alias = if has_alias { non_empty(parser.parse_ident()?) } else { None };
             parser.skip_space();
-            Ok(Dimension { expr })
-        })
+            Ok(Field { expr, alias })
+        })?;
+        let computed = items.extract_if(.., |item| item.alias.is_some()).collect();
+        Ok((items.into_iter().map(|item| Dimension { expr: item.expr }).collect(), computed))
+    }
+
+    /// Parses SORDER BY, unless it has been parsed already.
+    fn parse_series_order(&mut self, keys: &mut Vec<SeriesSortField>) -> Result<()> {
+        if keys.is_empty() && self.consume_word("sorder") {
+            self.expect(Token::By)?;
+            *keys = self.comma_separated(|parser| {
+                Ok(SeriesSortField { expr: parser.parse_expr()?, ascending: parser.parse_direction() })
+            })?;
+        }
+        if keys.len() > SORT_FIELDS_MAX {
+            return Err(ParseError::new(format!("SORDER BY may have {SORT_FIELDS_MAX} items at most")));
+        }
+        Ok(())
+    }
+
+    /// Parses an optional `ASC` or `DESC`, and returns whether the order is ascending.
+    fn parse_direction(&mut self) -> bool {
+        self.consume_if(Token::Asc) || !self.consume_if(Token::Desc)
     }
 
     /// Returns whether the next token is the identifier `word`, without consuming it. Used for clauses whose
@@ -266,11 +301,7 @@ impl Parser<'_> {
             return Err(ParseError::new("ORDER BY takes column names, not calls; name the column with AS"));
         }
         let data_type = if name == "time" { None } else { self.parse_field_or_tag_cast()? };
-        let ascending = !self.consume_if(Token::Desc);
-        if ascending {
-            self.consume_if(Token::Asc);
-        }
-        Ok(SortField { name: Some(name), data_type, ascending })
+        Ok(SortField { name: Some(name), data_type, ascending: self.parse_direction() })
     }
 }
 
@@ -292,7 +323,7 @@ fn reject_conditions(expr: &Expr, position: Position) -> Result<()> {
     )))
 }
 
-/// Returns the first comparison or logical operator outside CASE.
+/// Returns the first comparison or logical operator outside CASE and CAST.
 fn condition_operator(expr: &Expr) -> Option<BinaryOp> {
     match expr {
         Expr::Binary(binary) if binary.op.is_condition() => Some(binary.op),
@@ -300,7 +331,9 @@ fn condition_operator(expr: &Expr) -> Option<BinaryOp> {
             condition_operator(&binary.left).or_else(|| condition_operator(&binary.right))
         }
         Expr::Paren(inner) => condition_operator(inner),
-        Expr::Call(call) if call.name != CASE => call.args.iter().find_map(condition_operator),
+        Expr::Call(call) if call.name != CASE && call.name != CAST => {
+            call.args.iter().find_map(condition_operator)
+        }
         _ => None,
     }
 }

@@ -251,7 +251,7 @@ impl Parser<'_> {
             database,
             sources,
             condition: self.parse_condition()?,
-            dimensions: self.parse_dimensions()?,
+            dimensions: self.parse_dimensions(false)?.0,
             limit: self.parse_optional_count(Token::Limit)?,
             offset: self.parse_optional_count(Token::Offset)?,
         }))

@@ -160,7 +160,7 @@ impl Scope<'_> {
             match self.types(name, None) {
                 types if types.has_field() && !types.has_tag() => self.advise(format!(
                     "{name} is a field, and GROUP BY accepts only tags, so all its values share one group; \
-                     store it as a tag, or use one CASE for each value"
+                     to group by its values, write GROUP BY {name} AS {name}"
                 )),
                 // Another source of an outer query may have the name.
                 _ if self.levels().skip(1).take(depth).any(|it| it.select.sources.len() > 1) => {}

@@ -6,7 +6,7 @@ use tidemark_influxql::duration::DAY;
 
 use super::select::bind;
 use crate::compile::compile;
-use crate::compile::walk::{find_map, statement_calls_any};
+use crate::compile::walk::{find_map, has_period, statement_calls_any, statement_has};
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
@@ -19,8 +19,15 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
     // The results would depend on how many windows one run happens to compute.
     if statement.limits_by_value() {
         bail!(
-            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column or tag; \
-             use top() or bottom() over a subquery"
+            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column or tag, \
+             or with SORDER BY; use top() or bottom() over a subquery"
+        );
+    }
+    // Their input may have expired, and one late point would change the results of a whole period.
+    if statement_has(statement, &has_period) {
+        bail!(
+            "a continuous query cannot use shift() or a period of cumulative_sum(); store the aggregate, and \
+             apply them when you query it"
         );
     }
     let is_new_syntax = has_new_syntax(statement);
@@ -64,5 +71,8 @@ fn has_list(statement: &SelectStatement) -> bool {
 }
 
 fn has_new_syntax(statement: &SelectStatement) -> bool {
-    statement.has_extended_clauses() || statement_calls_any(statement, |it| it == Function::Case)
+    statement.has_extended_clauses()
+        || statement_calls_any(statement, |it| {
+            matches!(it, Function::Case | Function::Cast | Function::IsNull)
+        })
 }

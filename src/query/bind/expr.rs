@@ -10,13 +10,16 @@ use super::scan_filter::split_condition;
 use super::scope::Scope;
 use super::tree::{LocalPart, Node, Relation, Typed};
 use super::types::Type;
+use crate::compile::constants::TimeContext;
 use crate::compile::date_part::part_of;
+use crate::compile::nested::period_of;
+use crate::compile::walk::has_aggregate;
 use crate::error::{QueryError, Result, bail};
-use crate::functions::table::Function;
+use crate::functions::table::{Class, Function};
 use crate::window::time_range;
 
 /// Bounds the size of the condition that [`only_with_fields`] adds.
-const CASE_FIELDS_MAX: usize = 64;
+const ARGUMENT_FIELDS_MAX: usize = 64;
 
 /// Where an expression stands.
 #[derive(Clone, Copy)]
@@ -25,8 +28,8 @@ pub(super) struct Position {
     /// In a join, the measurement whose points the expression reads.
     pub member: Option<usize>,
     pub reads_earlier_points: bool,
-    /// Whether it is inside a `CASE` at any depth.
-    pub in_case: bool,
+    /// Whether it is inside an [expression](Self::in_expression) at any depth.
+    pub is_operand: bool,
     /// Whether it is inside a clause that InfluxDB lacks, where a comparison that can never match is an
     /// error.
     pub in_extension: bool,
@@ -41,10 +44,16 @@ impl Position {
             role,
             member: None,
             reads_earlier_points: false,
-            in_case: false,
+            is_operand: false,
             in_extension,
             is_compared: false,
         }
+    }
+
+    /// Returns the position inside `CASE` or a similar function, a computed argument or a computed tag.
+    pub(super) fn in_expression(self) -> Self {
+        let role = if matches!(self.role, Role::Where | Role::Having) { self.role } else { Role::Operand };
+        Self { role, is_operand: true, in_extension: true, is_compared: false, ..self }
     }
 }
 
@@ -54,8 +63,12 @@ impl Scope<'_> {
         match expr {
             Expr::Paren(inner) => self.bind_expr(inner, at),
             Expr::VarRef(var) if at.role == Role::Where && var.is_time() => leaf(Node::Time, Type::Integer),
+            Expr::VarRef(var) if at.in_extension && var.name == "time" => leaf(Node::Time, Type::Integer),
             Expr::VarRef(var) => Box::pin(self.bind_reference(var, at)),
-            Expr::Binary(binary) => Box::pin(self.bind_binary(expr, binary, at)),
+            Expr::Binary(binary) => match binary.right {
+                Expr::Months(months) => Box::pin(self.bind_months(binary, months, at)),
+                _ => Box::pin(self.bind_binary(expr, binary, at)),
+            },
             Expr::Number(value) => leaf(Node::Float(value.to_bits()), Type::Float),
             Expr::Integer(value) => leaf(Node::Integer(*value), Type::Integer),
             Expr::Unsigned(value) => leaf(Node::Unsigned(*value), Type::Unsigned),
@@ -77,9 +90,9 @@ impl Scope<'_> {
             return self.bind_result(written);
         }
         let name = self.unqualified(&written.name);
-        if at.in_case && role != Role::Where && self.is_never_returned(name, true) {
+        if at.is_operand && role != Role::Where && self.is_never_returned(name, true) {
             bail!(
-                "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
+                "{name} is not returned by a subquery; for a tag, add it to the GROUP BY of each \
                  subquery, for a value, select it there and name it with AS, and for a string, use single \
                  quotes"
             );
@@ -100,8 +113,11 @@ impl Scope<'_> {
     async fn bind_binary(&mut self, expr: &Expr, binary: &Binary, mut at: Position) -> Result<Typed> {
         at.in_extension |= is_extension(binary);
         at.is_compared |= binary.op.is_condition();
-        let (left, right) =
+        let (mut left, mut right) =
             (self.bind_expr(&binary.left, at).await?, self.bind_expr(&binary.right, at).await?);
+        if at.in_extension && (self.is_time(&left) || self.is_time(&right)) {
+            self.read_as_time(&mut left).and(self.read_as_time(&mut right))?;
+        }
         let mut bound = Typed::binary(binary.op, left, right);
         self.check_excluded_items(binary);
         if binary.op.is_condition() {
@@ -133,42 +149,55 @@ impl Scope<'_> {
         if let (Some(part), [_, Expr::String(zone)]) = (part_of(expr), written) {
             return Ok(Typed::leaf(Node::DatePart(LocalPart(part, zone.clone())), Type::Integer));
         }
-        if function == Function::Case {
-            (at.in_case, at.in_extension, at.is_compared) = (true, true, false);
-            at.role = if matches!(at.role, Role::Where | Role::Having) { at.role } else { Role::Operand };
-        } else if !function.is_scalar() {
-            (at.role, at.member) = (Role::Argument(function), self.member_of_call(expr)?);
-            at.reads_earlier_points = self.select.reads_earlier_points_for(function);
+        if function.class() == Class::Row {
+            at = at.in_expression();
+            if function != Function::Case {
+                return Box::pin(self.bind_scalar(function, written, at)).await;
+            }
         }
         let mut args = Vec::with_capacity(written.len());
-        for argument in written {
+        if !function.is_scalar() {
+            at.member = if has_aggregate(&written[0]) { None } else { self.member_of_call(expr)? };
+            (at.role, at.reads_earlier_points) =
+                (Role::Selected, self.select.reads_earlier_points_for(function));
+            args.push(self.bind_input(function, &written[0], at).await?);
+        }
+        if let Some(period) = period_of(expr, TimeContext { now: self.select.now, zone: self.select.zone })? {
+            args.push(Typed::leaf(Node::Period(period), Type::Unknown));
+            return Ok(Typed::call(function, args));
+        }
+        for argument in &written[args.len()..] {
             args.push(self.bind_expr(argument, at).await?);
-            at.role = if function.is_scalar() { at.role } else { Role::Selected };
         }
         if function == Function::Case {
             let kind = type_of_case(written, &args).map_err(|message| self.reject(message));
             return Ok(Typed { kind: kind.unwrap_or(Type::Unknown), ..Typed::call(function, args) });
         }
-        if let (false, [input, ..], [written, ..]) = (function.is_scalar(), args.as_mut_slice(), written) {
-            match input.node {
-                Node::Call(Function::Case) => *input = only_with_fields(input)?,
-                Node::Call(_) | Node::DatePart(..) if input.function().is_none() => {
-                    let name = Function::of(written).map_or("", |it| it.0.name());
-                    self.argument_error
-                        .get_or_insert(QueryError::statement(format!("undefined function {name}()")));
-                }
-                _ => {}
-            }
-            if input.kind != Type::Unknown && !Role::Argument(function).accepts(input.kind) {
-                Box::pin(self.check_argument(function, written, input)).await?;
-            }
-        }
         Ok(Typed::call(function, args))
+    }
+
+    /// Binds the first argument of a function that is not scalar.
+    async fn bind_input(&mut self, function: Function, written: &Expr, at: Position) -> Result<Typed> {
+        let mut input = match written {
+            Expr::VarRef(var) if at.in_extension && var.name == "time" => {
+                bail!("time is not a field; for the time of a point, write time_of(last(field))")
+            }
+            Expr::VarRef(_) => {
+                self.bind_expr(written, Position { role: Role::Argument(function), ..at }).await?
+            }
+            _ if has_aggregate(written) => self.bind_expr(written, at).await?,
+            _ => only_with_fields(self.bind_expr(written, at.in_expression()).await?)?,
+        };
+        input.kind = exact_type(&input);
+        if input.kind != Type::Unknown && !Role::Argument(function).accepts(input.kind) {
+            Box::pin(self.check_argument(function, written, &mut input)).await?;
+        }
+        Ok(input)
     }
 
     /// Handles an argument that is a tag, or has a type that the function does not accept.
     async fn check_argument(&mut self, function: Function, written: &Expr, input: &mut Typed) -> Result<()> {
-        if function.is_counter() || !self.select.date_parts.is_empty() {
+        if function.is_extension() || !self.select.date_parts.is_empty() {
             self.reject(format!("the argument {written} has the unsupported type {}", input.kind.name()));
         }
         let has_values = input.columns().any(|column| column.kind != Type::Unknown);
@@ -217,22 +246,22 @@ fn is_present(column: &Typed) -> Typed {
     Typed::binary(BinaryOp::Equal, column.clone(), column.clone())
 }
 
-/// Makes a function's `CASE` null in the rows without any of its fields, so that its values do not depend on
-/// what else is selected.
-fn only_with_fields(case: &Typed) -> Result<Typed> {
+/// Makes a function's argument null in the rows without any of its fields, so that its values do not depend
+/// on what else is selected.
+fn only_with_fields(mut argument: Typed) -> Result<Typed> {
     let mut fields = Vec::new();
-    for field in case.find(|it| it.as_column().is_some()).filter(|it| it.kind != Type::Tag) {
-        if fields.len() <= CASE_FIELDS_MAX && !fields.contains(&field) {
+    for field in argument.find(|it| it.as_column().is_some()).filter(|it| it.kind != Type::Tag) {
+        if fields.len() <= ARGUMENT_FIELDS_MAX && !fields.contains(&field) {
             fields.push(field);
         }
     }
     let conditions = fields.iter().copied().map(is_present).collect();
-    match balanced_tree(conditions, &|left, right| Typed::binary(BinaryOp::Or, left, right)) {
-        Some(any) if fields.len() <= CASE_FIELDS_MAX => {
-            Ok(Typed::call(Function::Case, vec![any, case.clone()]))
-        }
-        _ => bail!("CASE in a function must use 1 to {CASE_FIELDS_MAX} fields"),
-    }
+    let any = balanced_tree(conditions, &|left, right| Typed::binary(BinaryOp::Or, left, right));
+    let Some(any) = any.filter(|_| fields.len() <= ARGUMENT_FIELDS_MAX) else {
+        bail!("an expression in a function must use 1 to {ARGUMENT_FIELDS_MAX} fields");
+    };
+    argument.kind = exact_type(&argument);
+    Ok(if argument.propagates_nulls() { argument } else { Typed::call(Function::Case, vec![any, argument]) })
 }
 
 /// Returns the result type of an arithmetic operator, or InfluxDB's description of the problem.
@@ -273,33 +302,50 @@ fn with_types(expr: &Expr, bound: &Typed) -> Expr {
 }
 
 fn type_of_case(written: &[Expr], args: &[Typed]) -> Result<Type, String> {
-    let (mut types, mut signed) = (Vec::new(), None);
+    let mut values = Vec::new();
     for (at, (written, bound)) in written.iter().zip(args).enumerate() {
         if at % 2 == 1 || at + 1 == args.len() {
-            let kind =
-                if bound.kind == Type::Integer && is_quotient(bound) { Type::Float } else { bound.kind };
-            if kind == Type::Integer && !matches!(bound.node, Node::Integer(0..)) {
-                signed = Some(written);
-            }
-            types.extend(kind.field_type());
+            values.push((written, bound));
         } else if !matches!(bound.kind, Type::Boolean | Type::Unknown) {
             return Err(format!("invalid condition expression: {written}"));
         }
     }
+    common_type(Function::Case, values.into_iter())
+}
+
+/// Returns the type of a function that returns one of the `values`.
+pub(super) fn common_type<'a>(
+    function: Function,
+    values: impl Iterator<Item = (&'a Expr, &'a Typed)>,
+) -> Result<Type, String> {
+    let (name, mut types, mut signed) = (function.name(), Vec::new(), None);
+    for (written, bound) in values {
+        let kind = exact_type(bound);
+        if kind == Type::Integer && !matches!(bound.node, Node::Integer(0..)) {
+            signed = Some(written);
+        }
+        types.extend(kind.field_type());
+    }
     let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
     match (signed, types.into_iter().map(Type::from).find(|kind| !kind.is_convertible(result))) {
         (Some(value), _) if result == Type::Unsigned => Err(format!(
-            "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
+            "type error: {name} has an unsigned value, but {value} may be negative; multiply one by 1.0"
         )),
         (_, Some(other)) => {
-            Err(format!("type error: CASE has values of the types {} and {}", result.name(), other.name()))
+            Err(format!("type error: {name} has values of the types {} and {}", result.name(), other.name()))
         }
         _ => Ok(result),
     }
 }
 
-/// Returns whether a value is a float although InfluxDB may call it an integer.
-fn is_quotient(expr: &Typed) -> bool {
-    matches!(expr.node, Node::Binary(BinaryOp::Divide) | Node::Call(Function::Pow))
-        || (expr.node != Node::Call(Function::Case) && expr.args.iter().any(is_quotient))
+/// Returns the type of the values, which are floats for some expressions that InfluxDB calls integers.
+pub(super) fn exact_type(expr: &Typed) -> Type {
+    let has_float = || expr.args.iter().any(|it| exact_type(it) == Type::Float);
+    let is_float = match expr.node {
+        _ if !matches!(expr.kind, Type::Integer | Type::Unsigned) => false,
+        Node::Binary(op) => (op == BinaryOp::Divide && expr.kind == Type::Integer) || has_float(),
+        Node::Call(function) => function == Function::Pow || (function.class() == Class::Math && has_float()),
+        _ => false,
+    };
+    if is_float { Type::Float } else { expr.kind }
 }

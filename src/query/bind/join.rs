@@ -12,7 +12,7 @@ use super::scan_filter::row_filter;
 use super::scope::{Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
-use crate::compile::walk::{calls_any, outermost_calls, references};
+use crate::compile::walk::{calls_any, is_newer_value, outermost_calls, references};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
 
@@ -121,7 +121,9 @@ impl Scope<'_> {
         column.walk(&mut |it| {
             accepts |= matches!(it, Expr::Binary(it) if matches!(it.op, BitAnd | BitOr | BitXor))
         });
-        accepts && !calls_any(column, |function| function == Function::Case || function.is_counter())
+        accepts
+            && !calls_any(column, |function| function.is_extension() && function != Function::DatePart)
+            && !is_newer_value(column)
     }
 
     /// Splits a name that is not stored into a member and the rest. The longest measurement name wins.
@@ -168,7 +170,7 @@ impl Scope<'_> {
         if self.joined.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let read = BTreeSet::from_iter(self.select.columns().flat_map(|column| self.members_in(column)));
+        let read = BTreeSet::from_iter(self.select.results().flat_map(|column| self.members_in(column)));
         match self.select.condition.iter().flat_map(|it| self.members_in(it)).find(|it| !read.contains(it)) {
             Some(member) => {
                 bail!("WHERE filters {}, but no function reads it; use HAVING", self.joined[member])

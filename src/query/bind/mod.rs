@@ -5,6 +5,7 @@
 //!   that decide what a name means there.
 //! - [`expr`] binds expressions and checks their [`types`]. [`comparisons`] finds those that can never match.
 //! - [`wildcards`] and [`join`] prepare the select list, and [`results`] binds HAVING and ORDER BY.
+//! - [`scalars`] binds casts and functions of time, and [`series`] computed tags and SORDER BY.
 //! - [`advice`] explains the mistakes that InfluxDB's clauses must accept.
 //!
 //! No later stage reads a schema to interpret a name. A column keeps its name only as the key for storage.
@@ -17,9 +18,11 @@ mod expr;
 mod join;
 mod names;
 mod results;
+mod scalars;
 pub(crate) mod scan_filter;
 mod scope;
 mod select;
+mod series;
 pub(crate) mod tree;
 pub(crate) mod types;
 mod wildcards;

@@ -25,7 +25,7 @@ pub(super) enum Role {
     Selected,
     /// The whole argument of such a function.
     Argument(Function),
-    /// In a `CASE` of the select list.
+    /// In an expression that InfluxDB lacks, outside WHERE and HAVING.
     Operand,
     Where,
     /// In HAVING, outside its functions. The name is one of the [results](super::results).
@@ -209,7 +209,7 @@ impl Scope<'_> {
         let elsewhere = self.types_elsewhere(name, reference.member).await?;
         self.check_tag_or_field(reference, elsewhere)?;
         if self.select.is_alias(name) && self.has_data() && self.is_unknown(name, reference.member).await? {
-            bail!("{name} in CASE is an alias, not a tag or field; repeat its expression, or use a subquery");
+            bail!("{name} is an alias, not a tag or field; repeat its expression, or use a subquery");
         }
         Ok(if elsewhere.has_tag() { Type::Tag } else { Type::Unknown })
     }

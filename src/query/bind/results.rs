@@ -34,7 +34,8 @@ impl Scope<'_> {
         };
         let column = self.named_fields.get(&var.name).copied().filter(|at| is_meant(self.fields[*at].kind));
         if column.is_none() && is_meant(Type::Tag) && self.is_grouped(&var.name) {
-            return Ok(Some(self.hide(Typed::leaf(Node::GroupTag(var.name.clone()), Type::Tag))));
+            let tag = Typed::leaf(Node::GroupTag(var.name.clone()), self.type_of_tag(&var.name));
+            return Ok(Some(self.hide(tag)));
         }
         Ok(column)
     }

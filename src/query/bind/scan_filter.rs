@@ -49,7 +49,9 @@ pub(crate) fn scan_expr(expr: &Typed, leaf: &mut dyn FnMut(&Typed) -> Option<Sca
         (Node::Boolean(value), _) => ScanExpr::Literal(Value::Boolean(*value)),
         (Node::String(value), _) => text(value),
         (Node::Regex(regex), _) => bail!("unsupported expression: {}", Expr::Regex(regex.clone())),
-        (Node::Column(_) | Node::GroupTag(_) | Node::Binary(_), _) => ScanExpr::column(None),
+        (Node::Column(_) | Node::GroupTag(_) | Node::Period(_) | Node::Binary(_), _) => {
+            ScanExpr::column(None)
+        }
     })
 }
 

@@ -11,10 +11,10 @@ use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
 
 use super::catalog::Catalog;
-use super::tree::{BoundSelect, Relation, StoredMeasurement, Typed};
+use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
 use crate::compile::CompiledSelect;
-use crate::compile::walk::lookback;
+use crate::compile::walk::{lookback, reach};
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
@@ -48,6 +48,7 @@ pub(super) struct Scope<'a> {
     pub wildcard_tags: BTreeSet<String>,
     /// The sorted GROUP BY tags. Those of wildcards are added once the sources are known.
     pub dimensions: Vec<String>,
+    pub computed_tags: Vec<ComputedTag>,
     /// The measurements in FROM if the query joins them, and empty otherwise.
     pub joined: Vec<String>,
     pub stored_range: Option<(i64, i64)>,
@@ -158,6 +159,7 @@ impl<'a> Scope<'a> {
             select,
             outer,
             dimensions,
+            computed_tags: Vec::new(),
             listed: Vec::new(),
             sources: Vec::new(),
             conditions: Vec::new(),
@@ -211,7 +213,7 @@ impl<'a> Scope<'a> {
         Ok(())
     }
 
-    /// Extends a subquery's or this query's range by the windows that transformations here and above read.
+    /// Extends a subquery's or this query's range by what transformations and shifts here and above read.
     fn read_range(&self, own: (i64, i64)) -> (i64, i64) {
         let (select, (start, end)) = (self.select, self.outer.map_or(own, |outer| outer.read_range(own)));
         let is_inherited = if select.ascending { own.0 == select.start } else { own.1 == select.end };
@@ -220,7 +222,8 @@ impl<'a> Scope<'a> {
             (0..select.columns().map(lookback).max().unwrap_or(0))
                 .for_each(|_| windows.look_back(select.ascending));
         }
-        (windows.start, windows.end)
+        let reach = select.results().map(reach).max().unwrap_or(0);
+        (windows.start.saturating_sub(reach), windows.end)
     }
 
     /// Records the CPU cost of handling this many names, and yields if the time slice is used up.

@@ -6,13 +6,13 @@ use std::rc::Rc;
 use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
 
 use super::catalog::{Catalog, Pending, SchemaSource};
-use super::expr::Position;
+use super::expr::{Position, exact_type};
 use super::names::Role;
 use super::scope::{Binder, Exports, Scope, Source, contains};
 use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
 use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
-use crate::compile::walk::{calls_any, operands, top_bottom_refs};
+use crate::compile::walk::{calls_any, is_newer_value, operands, top_bottom_refs};
 use crate::compile::{CompiledSelect, CompiledSource};
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result, bail};
@@ -68,6 +68,9 @@ fn bind_level<'a>(
         scope.report_mismatched_fields();
         let fields = if statement.target.is_none() { with_ranked_tags(fields) } else { fields };
         let error = scope.bind_fields(&fields).await?;
+        if !statement.computed_tags.is_empty() {
+            Box::pin(scope.bind_computed_tags()).await?;
+        }
         let (names, point_tags) = (column_names(&fields), scope.bind_point_tags(&fields).await?);
         let (returned, mut having, mut order) = (scope.fields.len(), None, Vec::new());
         if statement.having.is_some() || statement.sorts_by_values() {
@@ -83,6 +86,11 @@ fn bind_level<'a>(
         if statement.sorts_by_values() {
             order = Box::pin(scope.bind_order()).await?;
         }
+        let series_order = if statement.has_series_clauses() {
+            Box::pin(scope.bind_series_order()).await?
+        } else {
+            Vec::new()
+        };
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
         }
@@ -107,6 +115,9 @@ fn bind_level<'a>(
             having,
             order,
             dimensions: scope.dimensions,
+            computed_tags: scope.computed_tags,
+            series_order,
+            is_written: outer.is_none() && statement.target.is_some(),
             date_parts: select.date_parts.clone(),
             windows: select.windows(),
             fill: select.fill,
@@ -158,10 +169,14 @@ impl Scope<'_> {
     async fn bind_fields(&mut self, fields: &[Field]) -> Result<Option<QueryError>> {
         let (mut first_error, mut has_extension) = (None, false);
         for field in fields {
-            let in_extension = !self.joined.is_empty() || calls_any(&field.expr, Function::is_extension);
+            let is_newer = is_newer_value(&field.expr);
+            let in_extension =
+                is_newer || !self.joined.is_empty() || calls_any(&field.expr, Function::is_extension);
             let mut bound = self
                 .bind_expr(&field.expr, Position { in_extension, ..Position::new(Role::Selected) })
                 .await?;
+            // Otherwise an outer query truncates a quotient of integers, as in InfluxDB.
+            bound.kind = if is_newer { exact_type(&bound) } else { bound.kind };
             if let Some(error) = self.operator_error.take() {
                 self.advise(error.to_string());
                 (bound.kind, first_error) = (Type::Unknown, first_error.or(Some(error)));

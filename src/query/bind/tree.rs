@@ -12,7 +12,7 @@ use super::types::{Type, Types};
 use crate::error::QueryError;
 use crate::functions::table::{Class, Function};
 use crate::source::PolicyName;
-use crate::window::Windows;
+use crate::window::{Interval, Windows};
 
 #[derive(Debug, Clone)]
 pub(crate) struct BoundSelect {
@@ -29,6 +29,12 @@ pub(crate) struct BoundSelect {
     pub order: Vec<SortKey>,
     /// The keys of the GROUP BY tags, sorted.
     pub dimensions: Vec<String>,
+    /// Those of the `dimensions` that are not stored.
+    pub computed_tags: Vec<ComputedTag>,
+    /// The keys that sort whole series, each with whether it ascends.
+    pub series_order: Vec<(SeriesKey<Typed>, bool)>,
+    /// Whether the rows go straight to INTO.
+    pub is_written: bool,
     pub date_parts: Vec<DatePart>,
     pub windows: Windows,
     pub fill: Fill,
@@ -46,6 +52,24 @@ pub(crate) struct BoundSelect {
     pub now: i64,
     /// A type error in InfluxDB's clauses. As there, it counts only if this query's rows are read.
     pub error: Option<QueryError>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct ComputedTag {
+    pub name: String,
+    pub value: Typed,
+    /// The key of the tag, if the value is just a tag.
+    pub renamed: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum SeriesKey<V> {
+    /// The measurement.
+    Name,
+    /// A GROUP BY tag, and the type in which it is compared.
+    Tag(String, Type),
+    /// An aggregate over the whole time range.
+    Value(V),
 }
 
 /// LIMIT, OFFSET, SLIMIT and SOFFSET, which are 0 if absent.
@@ -153,6 +177,8 @@ pub(crate) enum Node {
     GroupTag(String),
     Time,
     DatePart(LocalPart),
+    /// The second argument of `shift` or `cumulative_sum`.
+    Period(Interval),
     /// The bits of a float.
     Float(u64),
     /// An integer, or a duration or timestamp in nanoseconds.
@@ -242,6 +268,16 @@ impl Typed {
 
     pub(crate) fn contains(&self, is_match: impl Fn(&Self) -> bool) -> bool {
         self.find(is_match).next().is_some()
+    }
+
+    /// Returns whether the value is null wherever one of its columns is.
+    pub(crate) fn propagates_nulls(&self) -> bool {
+        use BinaryOp::{Add, Divide, Modulo, Multiply, Subtract};
+        !self.contains(|it| match it.node {
+            Node::Binary(op) => !matches!(op, Add | Subtract | Multiply | Divide | Modulo),
+            Node::Call(function) => function.class() != Class::Math && function != Function::Cast,
+            _ => false,
+        })
     }
 
     /// Returns the outermost calls of [functions](Self::function).

@@ -27,6 +27,10 @@ impl Type {
         ["unknown", "tag", "boolean", "string", "unsigned", "integer", "float"][self as usize]
     }
 
+    pub(super) fn named(name: &str) -> Self {
+        Self::KNOWN.into_iter().find(|kind| kind.name() == name).unwrap_or(Self::Unknown)
+    }
+
     /// Returns the column type that stores this type. Tags are stored as strings.
     #[inline]
     pub(crate) fn field_type(self) -> Option<FieldType> {
@@ -106,6 +110,13 @@ impl Types {
     /// Returns the types in order of preference.
     pub(super) fn iter(self) -> impl Iterator<Item = Type> {
         Type::KNOWN.into_iter().filter(move |kind| self.0 & Self::from(*kind).0 != 0)
+    }
+
+    /// Returns the fewest types in which all values of the field can be read.
+    pub(super) fn distinct_fields(self) -> Vec<Type> {
+        let mut types = Vec::from_iter(self.filter(Type::is_field).iter());
+        types.dedup_by(|a, b| a.is_convertible(*b));
+        types
     }
 
     pub(super) fn preferred(self) -> Type {

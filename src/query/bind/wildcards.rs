@@ -9,9 +9,8 @@ use super::names::{Reference, Role};
 use super::scope::{Scope, Source, contains};
 use super::types::Type;
 use crate::compile::columns::field_name;
-use crate::compile::walk::wildcards_in;
+use crate::compile::walk::{innermost_argument, wildcards_in};
 use crate::error::{QueryError, Result, bail};
-use crate::functions::table::Function;
 
 impl<'a> Scope<'a> {
     /// Completes the GROUP BY tags, and returns the select list.
@@ -20,10 +19,13 @@ impl<'a> Scope<'a> {
         if !select.has_wildcard() {
             return Ok(Cow::Borrowed(&select.statement.fields));
         }
-        let (field_types, tags) = self.fields_and_tags().await?;
+        let (field_types, mut tags) = self.fields_and_tags().await?;
+        tags.retain(|tag| !self.is_renamed(tag));
         let mut candidates = Vec::from_iter(field_types);
         if !candidates.is_empty() && !select.has_dimension_wildcard {
-            let ungrouped = tags.iter().filter(|tag| !contains(&self.dimensions, tag));
+            let is_computed =
+                |tag| select.statement.computed_tags.iter().any(|it| it.alias.as_ref() == Some(tag));
+            let ungrouped = tags.iter().filter(|tag| !contains(&self.dimensions, tag) && !is_computed(tag));
             candidates.extend(ungrouped.map(|tag| (tag.clone(), Type::Tag)));
             candidates.sort_by(|a, b| a.0.cmp(&b.0));
         }
@@ -35,11 +37,34 @@ impl<'a> Scope<'a> {
                 self.consume(self.dimensions.len()).await?;
             }
         }
-        let mut fields = Vec::new();
+        let (mut fields, mut unnamed) = (Vec::new(), None);
         for field in &select.statement.fields {
-            Box::pin(self.expand_field(field, &candidates, &mut fields)).await?;
+            if !field.keeps_names() {
+                Box::pin(self.expand_field(field, &candidates, &mut fields)).await?;
+                continue;
+            }
+            let open = match unnamed.take() {
+                Some(open) => open,
+                None => Box::pin(self.fields_to_name(&candidates)).await?,
+            };
+            unnamed = Some(Box::pin(self.expand_field(field, &open, &mut fields)).await?);
         }
         Ok(Cow::Owned(fields))
+    }
+
+    /// Returns the candidates for `AS *`. A name that holds numbers in one measurement and text in another
+    /// counts twice, so that neither is lost.
+    async fn fields_to_name(&self, candidates: &[(String, Type)]) -> Result<Vec<(String, Type)>> {
+        let columns = self.select.statement.fields.iter().filter(|it| wildcards_in(&it.expr).is_empty());
+        let (taken, mut open) = (BTreeSet::from_iter(columns.map(field_name)), Vec::new());
+        for (name, kind) in candidates.iter().filter(|(name, kind)| kind.is_field() && !taken.contains(name))
+        {
+            self.consume(self.sources.len()).await?;
+            let types =
+                if self.select.reads_earlier_points { (*kind).into() } else { self.types(name, None) };
+            open.extend(types.distinct_fields().into_iter().map(|kind| (name.clone(), kind)));
+        }
+        Ok(open)
     }
 
     /// Returns the typed fields and the tag keys of all sources.
@@ -68,29 +93,32 @@ impl<'a> Scope<'a> {
         Ok((fields, tags))
     }
 
+    /// For `AS *`, returns the candidates that remain.
     async fn expand_field(
         &mut self,
         field: &Field,
         candidates: &[(String, Type)],
         out: &mut Vec<Field>,
-    ) -> Result<()> {
-        let (mut function, mut target) = (None, &field.expr);
-        while let Some((inner, [first, ..])) = Function::of(target) {
-            (function, target) = (Some(inner), first);
-        }
+    ) -> Result<Vec<(String, Type)>> {
+        let (function, target) = innermost_argument(&field.expr);
         let Some(is_match) = name_filter(target)? else {
             match wildcards_in(&field.expr).first().filter(|_| function.is_none()) {
                 Some(Expr::Wildcard(_)) => bail!("unsupported expression with wildcard: {}", field.expr),
                 Some(_) => bail!("unsupported expression with regex field: {}", field.expr),
                 None => out.push(field.clone()),
             }
-            return Ok(());
+            return Ok(Vec::new());
         };
         if let (Some(function), Expr::Wildcard(WildcardKind::Tag)) = (function, target) {
             bail!("unable to use tag wildcard in {}()", function.name());
         }
         let (role, prefix) = (function.map_or(Role::Selected, Role::Argument), field_name(field));
-        for (name, kind) in candidates.iter().filter(|(name, _)| is_match(name)) {
+        let mut remaining = Vec::new();
+        for candidate @ (name, kind) in candidates {
+            remaining.extend(field.keeps_names().then(|| candidate.clone()));
+            if !is_match(name) {
+                continue;
+            }
             self.consume(3).await?;
             let (mut var, mut kind) = (VarRef { name: name.clone(), data_type: kind.cast() }, *kind);
             // The candidates include the types of earlier shards, so the name's own rule must choose.
@@ -113,10 +141,11 @@ impl<'a> Scope<'a> {
             };
             if role.accepts(kind) && !is_excluded {
                 let expr = with_innermost(field.expr.clone(), var);
-                out.push(Field { expr, alias: function.map(|_| format!("{prefix}_{name}")) });
+                let kept_name = remaining.pop().map(|(name, _)| name);
+                out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });
             }
         }
-        Ok(())
+        Ok(remaining)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Checks the arguments of function calls.
 
-use tidemark_influxql::ast::{CASE, Call, Expr};
+use tidemark_influxql::ast::{Call, Expr};
 
 use super::condition::{self, go_type};
+use super::walk::{has_aggregate, is_of_points};
 use super::{Compiler, fail};
 use crate::error::{Result, bail};
 use crate::functions::table::{Class, Function, Memory};
@@ -20,10 +21,15 @@ impl Compiler {
             Some(function) => function,
         };
         function.check_argument_count(args.len())?;
-        check_parameters(function, args)?;
+        let has_period = matches!(function, Function::Shift | Function::CumulativeSum) && args.len() > 1;
+        match has_period {
+            true => self.check_period(name, &args[1], args.get(2))?,
+            false => check_parameters(function, args)?,
+        }
+        self.has_nested_select |= has_period || function == Function::Total;
         self.only_selectors &= function.is_selector();
         let (input, is_transformation) = (&args[0], function.class() == Class::Transformation);
-        let is_nested = matches!(input, Expr::Call(inner) if inner.name != CASE);
+        let is_nested = has_aggregate(input);
         // The input of a transformation is an aggregate if the query has GROUP BY time(), and else a field.
         if !is_nested && matches!(function, Function::HoltWinters | Function::HoltWintersWithFit) {
             bail!("must use aggregate function with {name}");
@@ -33,15 +39,26 @@ impl Compiler {
         } else if is_transformation && !is_nested && self.interval.is_some() && !self.inherited_interval {
             bail!("aggregate function required inside the call to {name}");
         }
+        let is_expression =
+            !matches!(input, Expr::Call(_)) || Function::of(input).is_some_and(|it| it.0.is_scalar());
+        if matches!(function, Function::Shift | Function::Total)
+            || (is_transformation && is_nested && (has_period || is_expression))
+        {
+            self.has_nested_select = true;
+            return self.check_aggregated(&format!("{name}()"), input, wildcard_allowed);
+        }
         match (input, Function::of(input)) {
+            (_, inner) if function == Function::TimeOf => match inner.map(|it| it.0.class()) {
+                Some(Class::Selector) => self.check_expr(input, &mut { wildcard_allowed }),
+                _ => bail!("time_of() needs first(), last(), min(), max() or percentile(), found {input}"),
+            },
             // A nested `distinct` may be combined with other functions and fields.
             (_, Some((Function::Distinct, args))) if is_transformation || function == Function::Count => {
                 self.check_distinct(args, true)
             }
             (Expr::Distinct(_), _) if function == Function::Count => Ok(()),
-            (_, Some((Function::Case, _))) => condition::validate(input),
-            (Expr::Call(_), _) if is_transformation => self.check_expr(input, &mut { wildcard_allowed }),
-            (Expr::VarRef(_), _) => Ok(()),
+            _ if is_argument(input) => condition::validate(input),
+            _ if is_transformation && is_nested => self.check_expr(input, &mut { wildcard_allowed }),
             (Expr::Wildcard(_) | Expr::Regex(_), _) if wildcard_allowed => {
                 self.only_selectors = false;
                 Ok(())
@@ -55,7 +72,7 @@ impl Compiler {
     pub(super) fn check_distinct(&mut self, args: &[Expr], nested: bool) -> Result<()> {
         match args {
             [] => return fail("distinct function requires at least one argument"),
-            [Expr::VarRef(_)] => {}
+            [input] if is_argument(input) => condition::validate(input)?,
             [_] => return fail("expected field argument in distinct()"),
             _ => return fail("distinct function can only have one argument"),
         }
@@ -85,9 +102,10 @@ impl Compiler {
                 return fail(format!("expected integer as last argument in {name}(), found {other}"));
             }
         }
-        if !matches!(args[0], Expr::VarRef(_)) {
+        if !is_argument(&args[0]) {
             return fail(format!("expected first argument to be a field in {name}(), found {}", args[0]));
         }
+        condition::validate(&args[0])?;
         for argument in &args[1..args.len() - 1] {
             if !matches!(argument, Expr::VarRef(_)) {
                 return fail(format!("only fields or tags are allowed in {name}(), found {argument}"));
@@ -100,6 +118,11 @@ impl Compiler {
         self.top_bottom = Some(name.to_string());
         Ok(())
     }
+}
+
+/// Returns whether a function can read an expression from the points.
+fn is_argument(expr: &Expr) -> bool {
+    matches!(expr, Expr::VarRef(_) | Expr::Call(_) | Expr::Binary(_) | Expr::Paren(_)) && is_of_points(expr)
 }
 
 /// Checks the arguments after the first.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use hashbrown::HashMap;
-use tidemark_influxql::ast::{Expr, Field};
+use tidemark_influxql::ast::{CAST, Expr, Field};
 
 use super::walk::top_bottom_refs;
 
@@ -19,6 +19,9 @@ fn alias(field: &Field) -> Option<&String> {
 
 fn expr_name(expr: &Expr) -> String {
     match expr {
+        Expr::Call(call) if call.name == CAST && matches!(call.args[0], Expr::VarRef(_)) => {
+            expr_name(&call.args[0])
+        }
         Expr::Call(call) => call.name.to_ascii_lowercase(),
         Expr::VarRef(var) => var.name.clone(),
         Expr::Paren(inner) => expr_name(inner),

@@ -1,13 +1,16 @@
 //! Evaluates the constant parts of expressions.
 
+use tidemark_calendar::arithmetic::{add_months, truncate};
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::Value;
 use tidemark_engine::scan::filter::{IntegerDivision, Program};
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
 use tidemark_influxql::ast::{BinaryOp, Expr};
 
+use super::date_part::truncation_unit;
 use super::time_literal::{is_time_literal, time_literal};
-use crate::error::Result;
+use crate::error::{QueryError, Result};
+use crate::functions::table::Function;
 
 /// The context for evaluating time expressions: the value of `now()` and the zone for literals without an
 /// offset.
@@ -35,6 +38,12 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
             for argument in &call.args {
                 args.push(fold_constants(argument, time_context)?);
             }
+            if let (Some(TimeContext { zone, .. }), [unit, time]) = (time_context, args.as_slice())
+                && call.name == Function::DateTrunc.name()
+                && let Some(time) = as_time(time, zone)?
+            {
+                return checked_time(truncate(time, truncation_unit(unit)?, zone));
+            }
             let numbers: Option<Vec<_>> = args.iter().map(number).collect();
             let value = numbers
                 .and_then(|arguments| evaluate(&ScanExpr::Call { name: call.name.clone(), arguments }));
@@ -48,10 +57,32 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
             let left = fold_constants(&binary.left, time_context)?;
             let right = fold_constants(&binary.right, time_context)?;
             let zone = time_context.and_then(|time_context| time_context.zone);
+            if let (Some(_), BinaryOp::Add | BinaryOp::Subtract, Expr::Months(months)) =
+                (time_context, binary.op, &right)
+                && let Some(time) = as_time(&left, zone)?
+            {
+                return checked_time(add_months(
+                    time,
+                    if binary.op == BinaryOp::Add { *months } else { -months },
+                    zone,
+                ));
+            }
             fold_binary(binary.op, &left, &right, zone)?.unwrap_or_else(|| binary.with_operands(left, right))
         }
         other => other.clone(),
     })
+}
+
+fn as_time(literal: &Expr, zone: Option<Zone>) -> Result<Option<i64>> {
+    match literal {
+        Expr::Time(time) | Expr::Integer(time) | Expr::Duration(time) => Ok(Some(*time)),
+        Expr::String(text) if is_time_literal(text) => time_literal(text, zone).map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn checked_time(time: Option<i64>) -> Result<Expr> {
+    time.map(Expr::Time).ok_or_else(|| QueryError::statement("the time is outside the years 1677 to 2262"))
 }
 
 /// Evaluates an operation on two literals. Returns `None` if it cannot be folded.

@@ -2,6 +2,7 @@
 //!
 //! The rewritten call refers to no column, and any node can evaluate it. The error messages are InfluxDB's.
 
+use tidemark_calendar::arithmetic::truncate;
 use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::Expr;
 
@@ -51,5 +52,17 @@ pub(crate) fn part_of(expr: &Expr) -> Option<DatePart> {
     match expr.arguments_of(Function::DatePart.name())? {
         [Expr::String(name), ..] => DatePart::from_name(name),
         _ => None,
+    }
+}
+
+/// Returns the unit that the first argument of `date_trunc` names.
+pub(crate) fn truncation_unit(argument: &Expr) -> Result<DatePart> {
+    let part = if let Expr::String(name) = argument { DatePart::from_name(name) } else { None };
+    match part.filter(|part| truncate(0, *part, None).is_some()) {
+        Some(unit) => Ok(unit),
+        None => bail!(
+            "date_trunc: first argument must be 'year', 'quarter', 'month', 'week', 'day', 'hour', 'minute' \
+             or 'second', got {argument}"
+        ),
     }
 }

@@ -1,14 +1,43 @@
 //! Checks the GROUP BY clause.
 
 use tidemark_calendar::date_part::DatePart;
-use tidemark_influxql::ast::{Dimension, Expr, SelectStatement};
+use tidemark_influxql::ast::{Dimension, Expr, Field, SelectStatement};
 
+use super::columns::field_name;
 use super::constants::{TimeContext, fold_constants};
 use super::time_literal::{is_time_literal, time_literal};
-use super::{date_part, fail};
-use crate::error::Result;
+use super::walk::{as_name, is_of_points};
+use super::{Compiler, condition, date_part, fail};
+use crate::error::{Result, bail};
 use crate::functions::table::Function;
 use crate::window::Interval;
+
+const UNNAMED: &str = "to group by an expression, name it with AS";
+
+/// Bounds the work for each point.
+const COMPUTED_TAGS_MAX: usize = 32;
+
+impl Compiler {
+    pub(super) fn compile_computed_tags(&self, statement: &SelectStatement) -> Result<Vec<Field>> {
+        let mut tags: Vec<Field> = Vec::new();
+        for tag in &statement.computed_tags {
+            let (name, expr) = (field_name(tag), self.prepare_expr(&tag.expr)?);
+            let is_taken = name == "time"
+                || tags.iter().any(|other| other.alias == tag.alias)
+                || self.dimensions.iter().filter_map(|it| as_name(&it.expr)).any(|it| it.name == name);
+            if tags.len() == COMPUTED_TAGS_MAX {
+                bail!("GROUP BY may have {COMPUTED_TAGS_MAX} computed tags at most");
+            } else if !is_of_points(&expr) {
+                bail!("GROUP BY {tag}: only an expression of one point's fields, tags and time can be named");
+            } else if is_taken {
+                bail!("GROUP BY {tag}: the name {name} is already in use");
+            }
+            condition::validate(&expr)?;
+            tags.push(Field { expr, alias: Some(name) });
+        }
+        Ok(tags)
+    }
+}
 
 /// Returns the GROUP BY tags, the time interval and the distinct date parts.
 pub(super) fn compile_dimensions(
@@ -33,7 +62,10 @@ pub(super) fn compile_dimensions(
             }
             Expr::Call(call) => {
                 if call.name != "time" {
-                    return fail("only time() calls allowed in dimensions");
+                    return fail(match is_of_points(&expr) {
+                        true => format!("only time() calls allowed in dimensions; {UNNAMED}"),
+                        false => "only time() calls allowed in dimensions".to_owned(),
+                    });
                 }
                 if !(1..=2).contains(&call.args.len()) {
                     return fail("time dimension expected 1 or 2 arguments");
@@ -47,6 +79,7 @@ pub(super) fn compile_dimensions(
                 interval = compile_interval(&call.args[0], call.args.get(1), time_context)?;
                 continue;
             }
+            Expr::Binary(_) | Expr::Paren(_) => bail!("only time and tag dimensions allowed; {UNNAMED}"),
             _ => return fail("only time and tag dimensions allowed"),
         }
         dimensions.push(Dimension { expr });
@@ -54,7 +87,7 @@ pub(super) fn compile_dimensions(
     Ok((dimensions, interval, date_parts))
 }
 
-fn compile_interval(
+pub(super) fn compile_interval(
     length: &Expr,
     offset: Option<&Expr>,
     time_context: TimeContext,

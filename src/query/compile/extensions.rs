@@ -1,11 +1,13 @@
 //! Semantic checks of the clauses and functions that InfluxDB lacks.
 
+use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::{CASE, Expr, Field, Fill, MeasurementName, SelectStatement, Source};
 
 use super::columns::field_name;
 use super::date_part::{part_of, rewritten_call};
 use super::walk::{
-    calls_any, outermost_calls, references, result_operands, statement_calls_any, wildcards_in,
+    as_name, calls_any, contains, has_aggregate, has_period, innermost_argument, is_newer_value,
+    outermost_calls, references, result_operands, statement_calls_any, statement_has, wildcards_in,
 };
 use super::{CompiledSelect, CompiledSource, Compiler, fail};
 use crate::error::{Result, bail};
@@ -19,13 +21,15 @@ const STRING_BYTES_MAX: usize = 1_024;
 pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
     let mut cases = Vec::new();
     expr.walk(&mut |expr| cases.extend(expr.arguments_of(CASE)));
+    let mut fallbacks = Vec::new();
+    expr.walk(&mut |expr| fallbacks.extend(expr.arguments_of(Function::Coalesce.name()).unwrap_or_default()));
     let is_long = |value: &Expr| matches!(value, Expr::String(text) if text.len() > STRING_BYTES_MAX);
     let problem = if cases.iter().map(|args| args.len() / 2).sum::<usize>() > BRANCHES_MAX {
         format!("an expression may have {BRANCHES_MAX} WHEN clauses at most")
     } else if cases.iter().any(|args| args.chunks(2).filter_map(<[Expr]>::last).any(is_long)) {
         format!("a string value of CASE may have {STRING_BYTES_MAX} bytes at most")
-    } else if cases.iter().any(|args| args.iter().any(Expr::mentions_time)) {
-        "time is not supported in CASE; use date_part()".to_owned()
+    } else if fallbacks.into_iter().any(is_long) {
+        format!("a string value of coalesce may have {STRING_BYTES_MAX} bytes at most")
     } else {
         return Ok(());
     };
@@ -36,12 +40,28 @@ pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
 /// extension in one of them, or an outermost query that uses the calendar.
 pub(super) fn passes_zone_down(statement: &SelectStatement) -> bool {
     let is_extended = |it: &SelectStatement| {
-        it.has_extended_clauses() || statement_calls_any(it, Function::is_extension) || may_join(it)
+        it.has_extended_clauses()
+            || statement_calls_any(it, Function::is_extension)
+            || may_join(it)
+            || has_newer_syntax(it)
     };
     statement.subqueries().next().is_some()
         && (statement.subqueries().any(is_extended)
-            || statement.has_calendar_windows()
-            || statement_calls_any(statement, |function| function == Function::DatePart))
+            || statement_has(statement, &|it| matches!(it, Expr::Months(_)) || has_period(it))
+            || statement_calls_any(statement, |it| matches!(it, Function::DatePart | Function::DateTrunc)))
+}
+
+/// Returns whether nodes below feature level 5 cannot parse or run a statement.
+pub fn has_newer_syntax(select: &SelectStatement) -> bool {
+    let has_max_age = |it: &Expr| matches!(Function::of(it), Some((Function::TimeWeightedMean, [_, _])));
+    let is_newer_condition =
+        |it: &Expr| matches!(it, Expr::Months(_)) || Function::of(it).is_some_and(|it| it.0.needs_level_5());
+    select.has_series_clauses()
+        || matches!(select.fill, Fill::Carry { max_age: Some(_) })
+        || select.values().any(|it| is_newer_value(it) || contains(it, &has_max_age))
+        || select.condition.iter().any(|it| contains(it, &is_newer_condition))
+        || select.sort_fields.iter().any(|field| field.data_type.is_some())
+        || select.subqueries().any(has_newer_syntax)
 }
 
 /// Returns whether a statement or a subquery starts with a field of one of several listed measurements.
@@ -76,8 +96,8 @@ impl Compiler {
         if !is_condition {
             return fail(format!("invalid condition expression: {having}"));
         }
-        if having.mentions_time() {
-            return fail("time is not supported in HAVING; use WHERE or date_part()");
+        if result_operands(&having).into_iter().filter_map(as_name).any(|it| it.is_time()) {
+            return fail("time is not supported in HAVING; use WHERE, time_of() or date_part()");
         }
         let having = super::with_distinct_calls(having);
         for call in outermost_calls(&having) {
@@ -122,6 +142,23 @@ impl Compiler {
         Ok(())
     }
 
+    /// Checks `AS *`. The first function that accepts a field gets its name.
+    pub(super) fn validate_kept_names(fields: &[Field]) -> Result<()> {
+        let mut open = vec![FieldType::Float, FieldType::Boolean, FieldType::String];
+        for field in fields.iter().filter(|field| field.keeps_names()) {
+            let (Some(function), target @ (Expr::Wildcard(_) | Expr::Regex(_))) =
+                innermost_argument(&field.expr)
+            else {
+                bail!("{field}: AS * needs a function of a wildcard or a regex, such as mean(*)");
+            };
+            if !open.iter().any(|kind| function.accepts(*kind)) {
+                bail!("{field} would return nothing, because earlier columns take all of its names");
+            }
+            open.retain(|kind| matches!(target, Expr::Regex(_)) || !function.accepts(*kind));
+        }
+        Ok(())
+    }
+
     /// Appends a column for each date part in GROUP BY, unless INTO writes the parts as tags.
     pub(super) fn add_date_part_columns(&self, fields: &mut Vec<Field>) -> Result<()> {
         for part in &self.date_parts {
@@ -148,7 +185,10 @@ impl CompiledSelect {
         let feature = match self.fill {
             _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
             Fill::Carry { .. } => "fill(carry)",
-            _ if self.is_combined => "increase(), rate() or time_weighted_mean()",
+            _ if self.columns().any(|it| calls_any(it, Function::is_counter)) => {
+                "increase(), rate() or time_weighted_mean()"
+            }
+            _ if self.is_combined => "shift(), total(), a period or a transformed expression",
             _ => "math across measurements",
         };
         let selects_regex = |regex: &Expr| self.columns().any(|it| wildcards_in(it).contains(&regex));
@@ -166,7 +206,7 @@ impl CompiledSelect {
                         part.name()
                     )
                 }
-                (_, None, Some((function, [input, ..]))) if !self.can_combine(function, input) => {
+                (_, None, Some(_)) if !self.can_combine(expr) => {
                     bail!("{expr} is not supported with {feature}")
                 }
                 _ => {}
@@ -175,15 +215,20 @@ impl CompiledSelect {
         Ok(())
     }
 
-    fn can_combine(&self, function: Function, input: &Expr) -> bool {
+    fn can_combine(&self, call: &Expr) -> bool {
         use Function::{Count, First, Last, Max, Mean, Median, Min, Mode, Percentile, Spread, Stddev, Sum};
-        let is_nested = calls_any(input, |inner| !inner.is_scalar());
+        let Some((function, [input, ..])) = Function::of(call) else { return true };
+        let is_nested = has_aggregate(input);
         match function {
-            _ if calls_any(input, Function::is_counter) => false,
+            Function::Shift if !self.date_parts.is_empty() => false,
+            Function::Shift | Function::Total => outermost_calls(input).all(|it| self.can_combine(it)),
             Mean | Median | Mode | Min | Max | First | Last => true,
             _ if self.fill.is_carry() => function == Function::TimeWeightedMean,
             Count | Sum | Spread | Stddev | Percentile if !is_nested => true,
-            _ => self.date_parts.is_empty() && (is_nested || function.has_one_row_per_window()),
+            _ => {
+                self.date_parts.is_empty()
+                    && (is_nested || has_period(call) || function.has_one_row_per_window())
+            }
         }
     }
 }

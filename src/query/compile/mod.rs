@@ -14,7 +14,8 @@ pub(crate) mod constants;
 pub(crate) mod date_part;
 mod dimensions;
 mod extensions;
-mod time_literal;
+pub(crate) mod nested;
+pub(crate) mod time_literal;
 pub(crate) mod walk;
 
 use std::sync::Arc;
@@ -28,8 +29,9 @@ use tidemark_influxql::ast::{
 use self::condition::Bounds;
 use self::constants::{TimeContext, fold_constants};
 use self::dimensions::compile_dimensions;
+pub use self::extensions::has_newer_syntax;
 use self::extensions::{passes_zone_down, validate_cases};
-use self::walk::{as_name, calls_any, references, result_operands, wildcards_in};
+use self::walk::{as_name, calls_any, is_newer_value, references, result_operands, wildcards_in};
 use crate::error::{QueryError, Result};
 use crate::functions::table::{Class, Function};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -83,6 +85,11 @@ impl CompiledSelect {
         self.statement.fields.iter().map(|it| &it.expr).chain(calls.filter(|it| matches!(it, Expr::Call(_))))
     }
 
+    /// Returns the [columns](Self::columns) and the keys of SORDER BY.
+    pub(crate) fn results(&self) -> impl Iterator<Item = &Expr> {
+        self.columns().chain(self.statement.series_order.iter().map(|key| &key.expr))
+    }
+
     /// Returns whether a column has this alias, and reads no field or tag of that name.
     pub(crate) fn is_alias(&self, name: &str) -> bool {
         let mut aliased = self.statement.fields.iter().filter(|field| field.alias.as_deref() == Some(name));
@@ -123,6 +130,7 @@ fn fail<T>(text: impl Into<String>) -> Result<T> {
     Err(QueryError::Statement(text.into()))
 }
 
+#[derive(Clone)]
 struct Compiler {
     now: i64,
     zone: Option<Zone>,
@@ -150,6 +158,8 @@ struct Compiler {
     has_auxiliary: bool,
     /// Whether there is a `CASE` or `date_part`, which need not refer to any field.
     has_row_function: bool,
+    /// Whether a function reads a [SELECT of its argument](crate::plan::nested).
+    has_nested_select: bool,
     /// The function name, if the select list calls `top` or `bottom`.
     top_bottom: Option<String>,
 }
@@ -209,6 +219,7 @@ impl Compiler {
             has_distinct: false,
             has_auxiliary: false,
             has_row_function: false,
+            has_nested_select: false,
             top_bottom: None,
         })
     }
@@ -221,6 +232,8 @@ impl Compiler {
     }
 
     fn compile(mut self, statement: &SelectStatement) -> Result<CompiledSelect> {
+        let computed_tags = self.compile_computed_tags(statement)?;
+        let series_order = self.compile_series_order(statement)?;
         let mut time_name = "time".to_string();
         let mut fields = Vec::with_capacity(statement.fields.len());
         for field in &statement.fields {
@@ -241,6 +254,7 @@ impl Compiler {
         let having = statement.having.as_ref().map(|having| self.compile_having(having)).transpose()?;
         self.validate_fields()?;
         self.validate_extensions(statement)?;
+        Self::validate_kept_names(&fields)?;
         self.add_date_part_columns(&mut fields)?;
         let mut sources = Vec::with_capacity(statement.sources.len());
         for source in &statement.sources {
@@ -253,8 +267,16 @@ impl Compiler {
         let has_counter =
             self.calls.iter().any(|it| Function::named(&it.name).is_some_and(Function::is_counter));
         let holds_points = has_counter || self.fill.is_carry();
+        let follows_series =
+            holds_points || series_order.iter().any(|it| calls_any(&it.expr, Function::is_counter));
+        if follows_series && !computed_tags.is_empty() {
+            return fail(
+                "increase(), rate(), time_weighted_mean() and fill(carry) are not supported with computed tags; \
+                 put them in a subquery with GROUP BY *",
+            );
+        }
         let reads_earlier_points =
-            holds_points && self.start > MIN_TIME && statement.subqueries().next().is_none();
+            follows_series && self.start > MIN_TIME && statement.subqueries().next().is_none();
         if self.has_target && extensions::returns_rows_by_date_parts(&fields, &sources) {
             return fail(
                 "the rows of GROUP BY date_part() share timestamps, so INTO must be in the same query",
@@ -265,9 +287,11 @@ impl Compiler {
             self.fill = Fill::None;
         }
         let compiled = CompiledSelect {
-            is_combined: holds_points || !self.date_parts.is_empty(),
+            is_combined: holds_points || self.has_nested_select || !self.date_parts.is_empty(),
             is_extended: having.is_some()
-                || fields.iter().any(|it| calls_any(&it.expr, Function::is_extension)),
+                || fields
+                    .iter()
+                    .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
             // Copied field by field, because the sources can be large.
@@ -277,6 +301,8 @@ impl Compiler {
                 sources: Vec::new(),
                 condition: statement.condition.clone(),
                 dimensions: self.dimensions,
+                computed_tags,
+                series_order,
                 fill: statement.fill,
                 having,
                 sort_fields: statement.sort_fields.clone(),
@@ -440,6 +466,7 @@ fn is_literal(expr: &Expr) -> bool {
             | Expr::String(_)
             | Expr::Boolean(_)
             | Expr::Duration(_)
+            | Expr::Months(_)
             | Expr::Time(_)
             | Expr::Regex(_)
     )

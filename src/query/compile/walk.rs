@@ -2,7 +2,9 @@
 
 use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement, VarRef};
 
-use crate::functions::table::Function;
+use tidemark_influxql::duration::{DAY, MONTH_MAX};
+
+use crate::functions::table::{Class, Function};
 
 /// Returns the operands that are evaluated on result rows: names, literals, and calls that are not scalar or
 /// are `date_part`.
@@ -33,7 +35,9 @@ pub(crate) fn lookback(expr: &Expr) -> usize {
     match (expr, Function::of(expr)) {
         (Expr::Binary(binary), _) => lookback(&binary.left).max(lookback(&binary.right)),
         (Expr::Paren(inner), _) => lookback(inner),
-        (_, Some((function, [input @ Expr::Call(_), ..]))) if function.looks_back() => 1 + lookback(input),
+        (_, Some((function, [input, ..]))) if function.looks_back() && has_aggregate(input) => {
+            1 + lookback(input)
+        }
         (_, Some((_, args))) => args.iter().map(lookback).max().unwrap_or(0),
         _ => 0,
     }
@@ -62,11 +66,71 @@ pub(crate) fn calls_any(expr: &Expr, is_match: fn(Function) -> bool) -> bool {
 
 /// Returns whether any clause of a statement or of its subqueries has a matching call.
 pub(crate) fn statement_calls_any(statement: &SelectStatement, is_match: fn(Function) -> bool) -> bool {
-    let fields = statement.fields.iter().map(|field| &field.expr);
+    statement_has(statement, &|expr| Function::of(expr).is_some_and(|it| is_match(it.0)))
+}
+
+/// Returns whether any clause of a statement or of its subqueries has a matching node.
+pub(crate) fn statement_has(statement: &SelectStatement, is_match: &dyn Fn(&Expr) -> bool) -> bool {
     let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
-    let mut exprs = fields.chain(dimensions).chain(statement.condition.as_deref()).chain(&statement.having);
-    exprs.any(|it| calls_any(it, is_match))
-        || statement.subqueries().any(|it| statement_calls_any(it, is_match))
+    let mut exprs = statement.values().chain(dimensions).chain(statement.condition.as_deref());
+    exprs.any(|it| contains(it, is_match)) || statement.subqueries().any(|it| statement_has(it, is_match))
+}
+
+pub(crate) fn contains(expr: &Expr, is_match: &dyn Fn(&Expr) -> bool) -> bool {
+    find_map(expr, |it| is_match(it).then_some(())).is_some()
+}
+
+/// Returns whether an expression calls a function that is not scalar.
+pub(crate) fn has_aggregate(expr: &Expr) -> bool {
+    expr.contains_call(&|name| !Function::named(name).is_some_and(Function::is_scalar))
+}
+
+/// Returns whether an expression can be computed for each point.
+pub(super) fn is_of_points(expr: &Expr) -> bool {
+    !has_aggregate(expr)
+        && wildcards_in(expr).is_empty()
+        && !contains(expr, &|it| matches!(it, Expr::Distinct(_)))
+}
+
+/// Returns whether this is a call of `shift`, or of `cumulative_sum` with a period.
+pub(crate) fn has_period(expr: &Expr) -> bool {
+    matches!(Function::of(expr), Some((Function::Shift | Function::CumulativeSum, [_, _, ..])))
+}
+
+/// Returns the most nanoseconds before the time range that the shifts and periods of an expression read.
+pub(crate) fn reach(expr: &Expr) -> i64 {
+    let of_call = |call: &Expr| match Function::of(call) {
+        Some((_, [input, length, ..])) if has_period(call) => {
+            let length = match *length {
+                Expr::Duration(length) => length,
+                Expr::Months(months) => months * MONTH_MAX,
+                _ => 0,
+            };
+            // The extra day allows for clock changes.
+            reach(input).saturating_add(length).saturating_add(DAY)
+        }
+        Some((_, [input, ..])) => reach(input),
+        _ => 0,
+    };
+    if contains(expr, &has_period) { outermost_calls(expr).map(of_call).max().unwrap_or(0) } else { 0 }
+}
+
+/// Returns whether nodes below feature level 5 refuse an expression outside WHERE, as InfluxDB does.
+pub(crate) fn is_newer_value(expr: &Expr) -> bool {
+    contains(expr, &|expr| match Function::of(expr) {
+        Some((function, _)) if function.needs_level_5() || function == Function::Now || has_period(expr) => {
+            true
+        }
+        Some((function, [input, ..])) if !function.is_scalar() => match Function::of(input) {
+            Some((Function::Case, _)) => function.class() == Class::Subset || has_aggregate(input),
+            Some((inner, _)) => inner.is_scalar() || inner.is_counter(),
+            None => {
+                matches!(input, Expr::Binary(_) | Expr::Paren(_))
+                    && as_name(input.unparenthesized()).is_none()
+            }
+        },
+        _ => matches!(expr, Expr::Months(_)),
+    })
 }
 
 /// Returns the wildcards and regexes that stand for names. The pattern after `=~` in a `CASE` does not.
@@ -103,4 +167,13 @@ pub(crate) fn operands(expr: &Expr, op: BinaryOp) -> impl Iterator<Item = &Expr>
             }
         }
     })
+}
+
+/// Follows the first arguments of nested calls, and returns the last function with its argument.
+pub(crate) fn innermost_argument(expr: &Expr) -> (Option<Function>, &Expr) {
+    let (mut function, mut target) = (None, expr);
+    while let Some((inner, [first, ..])) = Function::of(target) {
+        (function, target) = (Some(inner), first);
+    }
+    (function, target)
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. A batch has at least one row, and a cell for each row and column.
 //! 2. Each series is complete before the next begins. Series are ordered by name and tags in the query's
-//!    direction, unless the plan [ranks them](Plan::ranks_series).
+//!    direction, unless the plan [ranks them](Plan::ranks_series). Only `regroup` is exempt.
 //! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`]. As in InfluxDB,
 //!    a window that starts at the minimum timestamp keeps its place but reports time 0.
 //! 4. An aggregate has at most one row for each window.
@@ -13,6 +13,7 @@
 use std::collections::HashSet;
 use std::rc::Rc;
 
+use crate::plan::operators::Operator;
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
 use crate::window::MIN_TIME;
@@ -36,7 +37,7 @@ impl Contract {
 
     #[inline]
     pub(super) fn check_output(&mut self, plan: &Plan, batch: &RowBatch) {
-        if cfg!(debug_assertions) {
+        if cfg!(debug_assertions) && !matches!(plan.operator, Operator::Regroup(_)) {
             self.check(plan, batch, plan.outputs.len(), plan.row_order(), plan.has_one_row_per_window());
         }
     }

@@ -20,6 +20,7 @@
 //! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
 //!   output columns.
 //! - `combine` joins several SELECTs, and `arrange` filters and sorts the rows of one.
+//! - `regroup` splits series by computed tags, and `totals` adds them up.
 
 mod arrange;
 mod by_series;
@@ -28,6 +29,7 @@ pub(crate) mod calls;
 mod combine;
 pub(crate) mod contract;
 pub(crate) mod go_heap;
+mod held_rows;
 mod input_batch;
 pub(crate) mod merge;
 mod output_queue;
@@ -35,6 +37,7 @@ mod plan_stream;
 mod project;
 mod pushed;
 mod read_mode;
+mod regroup;
 mod row_stream;
 mod run_limit;
 mod scan;
@@ -44,6 +47,7 @@ pub(crate) mod series_limit;
 pub(crate) mod sources;
 mod subquery;
 pub(crate) mod tie_order;
+mod totals;
 
 pub(crate) use plan_stream::PlanStream;
 pub(crate) use row_stream::RowStream;

@@ -5,10 +5,12 @@ use std::pin::Pin;
 use tidemark_engine::scan::request::Groups;
 
 use super::SelectStream;
-use super::arrange::ArrangeStream;
+use super::arrange::{ArrangeStream, RankStream};
 use super::combine::CombineStream;
 use super::contract::Contract;
+use super::regroup::RegroupStream;
 use super::row_stream::{Cursor, RowStream};
+use super::totals::TotalsStream;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::Plan;
@@ -32,20 +34,32 @@ enum Stream<'a, D: DataSource> {
     Select(SelectStream<'a, D>),
     Combine(Box<CombineStream<'a>>),
     Arrange(Box<ArrangeStream<'a>>),
+    Rank(Box<RankStream<'a>>),
+    Regroup(Box<RegroupStream<'a>>),
+    Totals(Box<TotalsStream<'a>>),
 }
 
 impl<'a, D: DataSource> PlanStream<'a, D> {
     /// `seed` seeds the random choices of `sample()`.
     pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: QueryContext, seed: u64) -> Self {
         let mut sources = plan.subqueries().map(|plan| Cursor::new(plan.open(storage, &context, seed)));
+        let mut source = || sources.next().expect("the operator has a source");
         let stream = match &plan.operator {
             Operator::Select => Stream::Select(SelectStream::new(plan, storage, context.clone(), seed)),
             Operator::Combine(parts) => {
                 Stream::Combine(Box::new(CombineStream::new(plan, parts, storage, context.clone(), seed)))
             }
             Operator::Arrange(steps) => {
-                let source = sources.next().expect("an arranged plan has one source");
-                Stream::Arrange(Box::new(ArrangeStream::new(plan, steps, source, context.clone())))
+                Stream::Arrange(Box::new(ArrangeStream::new(plan, steps, source(), context.clone())))
+            }
+            Operator::Rank(keys) => {
+                Stream::Rank(Box::new(RankStream::new(plan, keys, source(), sources.next(), context.clone())))
+            }
+            Operator::Regroup(tags) => {
+                Stream::Regroup(Box::new(RegroupStream::new(plan, tags, source(), context.clone(), seed)))
+            }
+            Operator::Totals(summed) => {
+                Stream::Totals(Box::new(TotalsStream::new(plan, summed, source(), context.clone())))
             }
         };
         Self { plan, stream, contract: Contract::default(), context: context.clone(), run: None }
@@ -75,6 +89,9 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
             Stream::Select(stream) => stream.next().await?,
             Stream::Combine(stream) => Box::pin(stream.next()).await?,
             Stream::Arrange(stream) => Box::pin(stream.next()).await?,
+            Stream::Rank(stream) => Box::pin(stream.next()).await?,
+            Stream::Regroup(stream) => Box::pin(stream.next()).await?,
+            Stream::Totals(stream) => Box::pin(stream.next()).await?,
         };
         Ok(batch.inspect(|batch| self.contract.check_output(self.plan, batch)))
     }

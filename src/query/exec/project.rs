@@ -5,7 +5,8 @@
 
 use std::iter::repeat_n;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn};
+use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn, Value};
+use tidemark_engine::scan::filter::cast_value;
 use tidemark_engine::scan::request::Groups;
 
 use crate::plan::{Output, Plan};
@@ -60,6 +61,12 @@ pub(crate) fn project(
             ),
             None => string_column(repeat_n(tags[*at].as_slice(), times.len())),
         },
+        Output::NumericDimension(at, kind) => {
+            let (value, mut column) =
+                (cast_value(Value::String(tags[*at].clone()), *kind), Column::empty(*kind));
+            times.iter().for_each(|_| column.push(value.as_ref()));
+            column
+        }
         Output::Tag(at) => {
             let tags = &columns[call_count + *at];
             string_column((0..tags.len()).map(|row| rows::text(tags, row).unwrap_or_default()))

@@ -342,6 +342,21 @@ pub(crate) async fn fill_absent(columns: &mut [Column], fill: Fill, context: &Qu
     Ok(())
 }
 
+/// Fills the nulls in rows of one series. `previous` keeps the last values for its next rows.
+pub(crate) async fn fill_columns(
+    columns: &mut [Column],
+    fill: Fill,
+    previous: &mut Vec<Option<Value>>,
+    context: &QueryContext,
+) -> Result<()> {
+    let mut copies = StringCopies::default();
+    previous.resize(if fill == Fill::Previous { columns.len() } else { 0 }, None);
+    for (column, previous) in columns.iter_mut().zip(previous) {
+        carry_forward(column, &[], previous, &mut copies, context).await?;
+    }
+    fill_absent(columns, fill, context).await
+}
+
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;

@@ -16,6 +16,7 @@ use tidemark_engine::scan::summary::{Segment, Sketch};
 use super::Points;
 use super::buffer::Buffer;
 use super::counter::encode_segment;
+use super::histogram::Histogram;
 use super::hll::SketchAggregate;
 use super::statistics::median;
 use super::steps::{PASS_NS, STEP_ROWS};
@@ -33,6 +34,7 @@ pub(crate) enum Reduce {
     Spread,
     /// The input of the [counter functions](super::counter).
     Segment,
+    Histogram,
     Min,
     Max,
     First,
@@ -54,7 +56,7 @@ impl Reduce {
         match self {
             Self::Count => FieldType::Integer,
             Self::FloatSum | Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
-            Self::Segment => FieldType::String,
+            Self::Segment | Self::Histogram => FieldType::String,
             Self::Sketch(aggregate) => aggregate.output(),
             _ => input,
         }
@@ -103,6 +105,7 @@ enum State {
     /// The minimum and the maximum.
     Extremes(Box<[Option<Value>; 2]>),
     Segment(Box<Option<Segment>>),
+    Histogram(Box<Histogram>),
     Sketch(Box<Sketch>),
     Rows(Box<Buffer>),
 }
@@ -120,6 +123,7 @@ impl Reducer {
             Reduce::Count | Reduce::Sum | Reduce::FloatSum | Reduce::Mean => State::ZERO,
             Reduce::Spread => State::Extremes(Box::default()),
             Reduce::Segment => State::Segment(Box::default()),
+            Reduce::Histogram => State::Histogram(Box::default()),
             Reduce::Sketch(_) => State::Sketch(Box::default()),
             _ => State::Rows(Box::new(Buffer::new(input, aux))),
         };
@@ -258,6 +262,7 @@ impl Reducer {
                 let [min, max] = std::mem::take(&mut **extremes);
                 out.push(start, min.zip(max).and_then(|(min, max)| spread(&min, &max)));
             }
+            (State::Histogram(counts), _) => out.push(start, Some(std::mem::take(&mut **counts).encode())),
             (State::Segment(segment), _) => out.push(start, segment.take().map(encode_segment)),
             (State::Sketch(sketch), Reduce::Sketch(aggregate)) => {
                 out.push(start, Some(aggregate.finish(std::mem::take(&mut **sketch))));
@@ -301,6 +306,7 @@ impl State {
     fn bytes(&self) -> u64 {
         let boxed = match self {
             Self::Totals { .. } => 0,
+            Self::Histogram(counts) => counts.bytes(),
             Self::Extremes(_) | Self::Segment(_) => size_of::<[Value; 2]>() as u64,
             Self::Sketch(sketch) => size_of::<Sketch>() as u64 + sketch.bytes(),
             Self::Rows(buffer) => {
@@ -340,6 +346,7 @@ impl State {
                 let points = rows.filter_map(|row| Segment::of(times, values, row..row + 1));
                 **segment = segment.take().into_iter().chain(points).reduce(Segment::join);
             }
+            Self::Histogram(counts) => counts.add_rows(values, rows),
             Self::Sketch(_) | Self::Rows(_) => unreachable!("the caller adds these in steps"),
         }
     }

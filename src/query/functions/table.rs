@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use tidemark_engine::model::FieldType;
-use tidemark_influxql::ast::{CASE, Expr};
+use tidemark_influxql::ast::{CASE, CAST, Expr, IS_NULL};
 
 use crate::error::{Result, bail};
 
@@ -100,6 +100,11 @@ functions! {
     Sqrt "sqrt", Math(1..=1, Numbers) -> Float, Nothing;
     Case CASE, Row(0..=usize::MAX, Any), Nothing;
     DatePart "date_part", Row(2..=2, Any) -> Integer, Nothing;
+    Cast CAST, Row(2..=2, Any), Nothing;
+    Coalesce "coalesce", Row(1..=64, Any), Nothing;
+    IsNull IS_NULL, Row(1..=1, Any) -> Boolean, Nothing;
+    Now "now", Row(0..=0, Any) -> Integer, Nothing;
+    DateTrunc "date_trunc", Row(2..=2, Any) -> Integer, Nothing;
 
     Count "count", Aggregate(1..=1, Any) -> Integer, Nothing;
     Sum "sum", Aggregate(1..=1, Numbers), Nothing;
@@ -111,7 +116,12 @@ functions! {
     Integral "integral", Aggregate(1..=2, Numbers) -> Float, Nothing;
     SumHll "sum_hll", Aggregate(1..=1, Any) -> String, Nothing;
     MergeHll "merge_hll", Aggregate(1..=1, Strings), Nothing;
-    // Only the planner calls these two, because parsed names are lower case.
+    TimeOf "time_of", Aggregate(1..=1, Any) -> Integer, Nothing;
+    Total "total", Aggregate(1..=1, Numbers) -> Float, Nothing;
+    Shift "shift", Aggregate(2..=2, Any), All;
+    // No statement can call these, because parsed names are lower case.
+    AddMonths "ADD_MONTHS", Row(3..=3, Any) -> Integer, Nothing;
+    Histogram "HISTOGRAM", Aggregate(1..=1, Numbers) -> String, Nothing;
     FloatSum "FLOAT_SUM", Aggregate(1..=1, Numbers) -> Float, Nothing;
     Segment "SEGMENT", Aggregate(1..=1, Numbers) -> String, Nothing;
 
@@ -136,7 +146,7 @@ functions! {
     NonNegativeDifference "non_negative_difference", Transformation(1..=1, Numbers), Previous;
     Elapsed "elapsed", Transformation(1..=2, Any) -> Integer, Previous;
     MovingAverage "moving_average", Transformation(2..=2, Numbers) -> Float, Period;
-    CumulativeSum "cumulative_sum", Transformation(1..=1, Numbers), All;
+    CumulativeSum "cumulative_sum", Transformation(1..=3, Numbers), All;
     HoltWinters "holt_winters", Transformation(3..=3, Numbers) -> Float, All;
     HoltWintersWithFit "holt_winters_with_fit", Transformation(3..=3, Numbers) -> Float, All;
     Ema "exponential_moving_average", Transformation(2..=4, Numbers) -> Float, All;
@@ -184,7 +194,13 @@ impl Function {
 
     /// Returns whether InfluxDB 1.8 lacks the function.
     pub(crate) fn is_extension(self) -> bool {
-        matches!(self.class(), Class::Counter | Class::Row)
+        self.is_counter() || matches!(self, Self::Case | Self::DatePart) || self.needs_level_5()
+    }
+
+    /// Returns whether nodes below feature level 5 lack the function.
+    pub(crate) fn needs_level_5(self) -> bool {
+        use Function::{Cast, Coalesce, DateTrunc, IsNull, Shift, TimeOf, Total};
+        matches!(self, Cast | Coalesce | IsNull | DateTrunc | TimeOf | Total | Shift)
     }
 
     pub(crate) fn has_one_row_per_window(self) -> bool {

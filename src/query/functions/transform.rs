@@ -9,7 +9,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use super::Points;
 use super::technical::TechnicalIndicator;
 use crate::rows;
-use crate::window::{Interval, MIN_TIME, Windows};
+use crate::window::{Interval, MIN_TIME, Windows, result_time};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Transform {
@@ -25,6 +25,8 @@ pub(crate) enum Transform {
         size: usize,
     },
     CumulativeSum,
+    /// The time of each point, at the start of its window.
+    PointTime,
     /// The time between points, in multiples of `unit` nanoseconds.
     Elapsed {
         unit: i64,
@@ -42,7 +44,7 @@ impl Transform {
     pub(crate) fn output(&self, input: FieldType) -> FieldType {
         match self {
             Self::Difference { .. } | Self::CumulativeSum => input,
-            Self::Elapsed { .. } => FieldType::Integer,
+            Self::Elapsed { .. } | Self::PointTime => FieldType::Integer,
             Self::CountSketch => FieldType::Unsigned,
             _ => FieldType::Float,
         }
@@ -179,7 +181,7 @@ impl Transformer {
             ColumnData::Float(values) => self.push_numbers(times, &values[rows]),
             ColumnData::Integer(values) => self.push_numbers(times, &values[rows]),
             ColumnData::Unsigned(values) => self.push_numbers(times, &values[rows]),
-            // Only `elapsed` accepts these, and it ignores the values.
+            // Only `elapsed` and `time_of` accept these, and they ignore the values.
             ColumnData::Boolean(_) | ColumnData::String(_) => self.push_numbers(times, times),
         }
     }
@@ -249,6 +251,16 @@ impl Transformer {
             Transform::Technical(ref initial) => {
                 let technical = indicator.get_or_insert_with(|| initial.clone());
                 emit(out, points, |_, value| technical.next(value.to_float()))
+            }
+            Transform::PointTime => {
+                for (time, value) in points {
+                    let start = self.windows.start_of(time);
+                    // Windows can overlap at a clock change.
+                    if previous.is_none_or(|(last, _)| last != start && (last < start) == *ascending) {
+                        previous = Some((start, value));
+                        out.push(result_time(start), Some(Value::Integer(time)));
+                    }
+                }
             }
             Transform::CountSketch => unreachable!("the caller counts sketches"),
             Transform::Integral { unit } => {

@@ -18,7 +18,11 @@ impl BoundSelect {
     }
 
     fn chooses_series(&self) -> bool {
-        self.having.is_some() || !self.order.is_empty() || self.is_combined
+        self.having.is_some()
+            || !self.order.is_empty()
+            || self.is_combined
+            || !self.computed_tags.is_empty()
+            || !self.series_order.is_empty()
     }
 
     fn has_choosing_subquery(&self) -> bool {
@@ -33,7 +37,12 @@ impl Planner<'_> {
         outer_dimension_count: usize,
     ) -> Result<Plan> {
         let select = self.select;
-        let unlimited = BoundSelect { limits: RowLimits::default(), ..select.clone() };
+        let mut unlimited = BoundSelect { limits: RowLimits::default(), is_written: false, ..select.clone() };
+        // The series of computed tags are held in memory, so they should end early if they can.
+        let keeps_first_rows = select.having.is_none() && select.order.is_empty() && !select.is_combined;
+        if keeps_first_rows && !select.computed_tags.is_empty() && select.limits.limit > 0 {
+            unlimited.limits.limit = select.limits.limit.saturating_add(select.limits.offset);
+        }
         let source = self.for_select(&unlimited).plan_rows(dimensions.clone(), dimensions.len()).await?;
         let having =
             select.having.as_ref().map(|it| ColumnExpr::compile(it, IntegerDivision::Float, &mut |_| None));

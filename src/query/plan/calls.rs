@@ -73,7 +73,10 @@ pub(super) fn plan_call(
         }
         windows.look_back(select.ascending);
     }
-    let (kind, input) = plan_input(argument, windows)?;
+    let (kind, mut input) = plan_input(argument, windows)?;
+    if let (Transform::PointTime, CallInput::Call(selector)) = (&transform, &mut input) {
+        selector.node.keep_point_times();
+    }
     let output = transform.output(kind);
     Some(CallPlan { output, node: CallNode::Transform { transform, input, windows, first_window } })
 }
@@ -92,6 +95,7 @@ pub(super) fn reduce_function(call: &Typed) -> Option<Reduce> {
         Function::Mean => Reduce::Mean,
         Function::Spread => Reduce::Spread,
         Function::Segment => Reduce::Segment,
+        Function::Histogram => Reduce::Histogram,
         Function::Min => Reduce::Min,
         Function::Max => Reduce::Max,
         Function::First => Reduce::First,
@@ -125,6 +129,7 @@ fn transformation(call: &Typed, every: Option<i64>) -> Option<Transform> {
         Function::NonNegativeDifference => Transform::Difference { non_negative: true },
         Function::MovingAverage => Transform::MovingAverage { size: second? as usize },
         Function::CountHll => Transform::CountSketch,
+        Function::TimeOf => Transform::PointTime,
         Function::CumulativeSum => Transform::CumulativeSum,
         Function::Elapsed => Transform::Elapsed { unit: second.unwrap_or(1) },
         Function::Integral => Transform::Integral { unit: second.unwrap_or(SECOND) },

@@ -1,5 +1,5 @@
-//! Plans a SELECT whose functions cannot share one scan: a join, counter functions, `fill(carry)` or
-//! `GROUP BY date_part()`.
+//! Plans a SELECT whose functions cannot share one scan: a join, counter functions, `fill(carry)`,
+//! `GROUP BY date_part()` or [nested](super::nested) functions.
 //!
 //! Such a query is split into parts. Each part reads an ordinary SELECT, which keeps its own pushdown, and
 //! computes some of the calls. The results are joined on the tags, the date parts and the window.
@@ -15,7 +15,7 @@ use super::calls::reduce_function;
 use super::eval::ColumnExpr;
 use super::operators::{Combination, Operator, Part, PartKind};
 use super::planner::Planner;
-use super::tree::{CallNode, Output, Plan, PlannedSource};
+use super::tree::{Output, Plan, PlannedSource};
 use crate::bind::tree::{BoundSelect, LocalPart, Node, Typed};
 use crate::bind::types::Type;
 use crate::error::{Result, bail};
@@ -43,7 +43,11 @@ impl Planner<'_> {
                 continue;
             }
             types.push(column_type(call));
-            let is_shared = !select.fill.is_carry() && !call.function().is_some_and(Function::is_counter);
+            let needs_own_scan =
+                |it: Function| it.is_counter() || (it.looks_back() && !select.computed_tags.is_empty());
+            let is_shared = !select.fill.is_carry()
+                && !call.is_nested()
+                && !call.contains(|it| it.function().is_some_and(needs_own_scan));
             let member = is_shared.then(|| call.columns().find_map(|column| column.member).unwrap_or(0));
             match groups.iter_mut().find(|group| is_shared && group.0 == member) {
                 Some((_, calls)) => calls.push(call.clone()),
@@ -69,7 +73,8 @@ impl Planner<'_> {
         for field in &fields {
             plan.outputs.push(match &field.node {
                 Node::GroupTag(key) => {
-                    plan.dimensions.iter().position(|it| it == key).map_or(Output::Absent, Output::Dimension)
+                    let at = plan.dimensions.iter().position(|it| it == key);
+                    at.map_or(Output::Absent, |at| Output::dimension(at, field.kind))
                 }
                 _ => Output::Computed(Box::new(ColumnExpr::compile(
                     field,
@@ -93,6 +98,15 @@ impl Planner<'_> {
         partial_interval: Option<Interval>,
     ) -> Result<Part> {
         let (call, mut dimensions) = (select.fields[0].clone(), plan.dimensions.clone());
+        if call.is_nested() {
+            let (select, kind) = self.select.nested_part(&call);
+            return Ok(Part {
+                kind,
+                calls,
+                source: self.add_source(plan, &select, dimensions).await?,
+                earlier: None,
+            });
+        }
         let (last, max_age) =
             (Typed::call(Function::Last, vec![call.args[0].clone()]), max_age(&call, select.fill));
         let kind = if !self.select.date_parts.is_empty() {
@@ -108,7 +122,9 @@ impl Planner<'_> {
             if max_age.is_some() {
                 let source =
                     self.add_source(plan, &select.selecting(vec![last.clone()]), dimensions.clone()).await?;
-                keep_point_times(&mut plan.sources[source]);
+                if let PlannedSource::Subquery(subquery) = &mut plan.sources[source] {
+                    subquery.plan.calls.iter_mut().for_each(|call| call.node.keep_point_times());
+                }
                 last_times = Some(source);
             }
             PartKind::Carry { hold: Hold { until: select.now.saturating_add(1), max_age }, last_times }
@@ -128,7 +144,7 @@ impl Planner<'_> {
         Ok(Part { kind, calls, source: self.add_source(plan, &select, dimensions).await?, earlier })
     }
 
-    async fn add_source(
+    pub(super) async fn add_source(
         &self,
         plan: &mut Plan,
         select: &BoundSelect,
@@ -245,16 +261,6 @@ fn split_mean(expr: &Typed) -> Option<Typed> {
         sum = Typed::binary(Add, sum, Typed::binary(Multiply, carry, modulus()));
     }
     Some(Typed::binary(Divide, sum, call(Function::Count)))
-}
-
-/// Makes the selector of a source return the times of its points instead of those of its windows.
-fn keep_point_times(source: &mut PlannedSource) {
-    if let PlannedSource::Subquery(subquery) = source
-        && let [call] = subquery.plan.calls.as_mut_slice()
-        && let CallNode::Reduce { uses_window_time, fill, .. } = &mut call.node
-    {
-        (*uses_window_time, *fill) = (false, None);
-    }
 }
 
 /// Returns the shorter of the maximum ages that a call and its fill specify.

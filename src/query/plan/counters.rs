@@ -11,10 +11,10 @@ use tidemark_influxql::ast::{BinaryOp, balanced_tree};
 use tidemark_influxql::duration::DAY;
 
 use super::eval::ColumnExpr;
-use crate::bind::tree::{BoundSelect, Relation, Typed};
+use crate::bind::tree::{BoundSelect, Node, Relation, Typed};
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
-use crate::functions::table::Function;
+use crate::functions::table::{Class, Function};
 
 /// Returns the output columns of the source with index `at` that `exprs` read.
 fn outputs_read(exprs: &[&Typed], at: usize) -> BTreeSet<usize> {
@@ -38,7 +38,7 @@ impl BoundSelect {
         if self.depends_on_date(vec![argument]) {
             bail!(
                 "date_part: increase, rate and time_weighted_mean accept it only in their own WHERE, joined \
-                 by AND to any conditions on fields and tags"
+                 by AND to any conditions on fields and tags, and accept no other function of time"
             );
         }
         let Some(on_time) = conjunction(on_time) else { return Ok(None) };
@@ -50,8 +50,13 @@ impl BoundSelect {
     /// Returns whether `date_part` affects the rows of a query, or the values of `exprs` in them.
     fn depends_on_date<'a>(&'a self, mut exprs: Vec<&'a Typed>) -> bool {
         exprs.extend(self.sources.iter().filter_map(|source| source.condition.as_deref()));
+        exprs.extend(self.computed_tags.iter().map(|tag| &tag.value));
         exprs.dedup_by(|a, b| std::ptr::eq(*a, *b));
-        exprs.iter().any(|expr| expr.date_parts().next().is_some())
+        let is_of_time = |it: &Typed| {
+            matches!(it.node, Node::Call(function) if function.class() == Class::Row)
+                && it.contains(|it| it.node == Node::Time)
+        };
+        exprs.iter().any(|expr| expr.date_parts().next().is_some() || expr.contains(is_of_time))
             || self.subqueries().any(|(at, inner)| {
                 let mut used = outputs_read(&exprs, at);
                 used.extend(inner.having.iter().flat_map(Typed::outputs));

@@ -36,8 +36,8 @@ pub(crate) async fn check_date_parts(select: &BoundSelect, context: &QueryContex
 }
 
 fn has_counter(select: &BoundSelect) -> bool {
-    let mut selected = select.fields[..select.hidden.start].iter().flat_map(Typed::calls);
-    (select.is_combined && selected.any(|call| call.function().is_some_and(Function::is_counter)))
+    let mut selected = select.fields[..select.hidden.start].iter();
+    (select.is_combined && selected.any(|field| field.contains(Typed::is_counter)))
         || select.subqueries().any(|(_, inner)| has_counter(inner))
 }
 
@@ -93,6 +93,8 @@ impl Checker<'_> {
             let condition = inputs.first().and_then(|(at, _)| select.sources[*at].condition.as_ref());
             let condition = condition.map(|it| inline(it, &[]));
             self.check(condition.iter().flat_map(|it| it.find(is_of_time)), Integer, &windows).await?;
+            let tags = Vec::from_iter(select.computed_tags.iter().map(|tag| inline(&tag.value, &[])));
+            self.check(tags.iter().flat_map(|it| it.find(is_of_time)), Float, &windows).await?;
             self.check(calls.iter().flat_map(|it| it.find(is_of_time)).chain(&settled), Float, &windows)
                 .await?;
         }

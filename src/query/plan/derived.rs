@@ -31,6 +31,9 @@ impl BoundSelect {
         Self {
             sources: self.sources.clone(),
             dimensions: self.dimensions.clone(),
+            computed_tags: self.computed_tags.clone(),
+            series_order: Vec::new(),
+            is_written: false,
             fields,
             names: Vec::new(),
             point_tags: Vec::new(),
@@ -95,11 +98,16 @@ impl BoundSelect {
     /// Moves the functions' arguments to a subquery, which the cores can compute. Returns `None` if all
     /// arguments are columns.
     pub(super) fn with_computed_arguments(&self) -> Option<Box<Self>> {
-        let is_computed = |call: &Typed| {
-            call.function().is_some() && call.args[0].function().is_none() && !call.args[0].args.is_empty()
-        };
-        self.fields.iter().find_map(|field| field.find(is_computed).next())?;
+        self.fields.iter().find_map(|field| field.find(has_computed_argument).next())?;
+        let (mut outer, inner) = self.split_at_arguments();
+        outer.sources = vec![BoundSource { relation: Relation::Subquery(Rc::new(inner)), condition: None }];
+        Some(Box::new(outer))
+    }
+
+    /// Returns the query with its columns and computed arguments replaced, and a raw query that returns them.
+    pub(super) fn split_at_arguments(&self) -> (Self, Self) {
         let (mut outer, mut inner) = (self.clone(), self.selecting(Vec::new()).into_raw());
+        inner.computed_tags.clear();
         let mut positions = HashMap::new();
         let mut moved = |expr: &Typed| {
             let at = *positions.entry(expr.clone()).or_insert_with(|| {
@@ -111,14 +119,20 @@ impl BoundSelect {
             Typed { kind: expr.kind, ..Typed::column(InputColumn::new(name, kind, vec![(0, at)])) }
         };
         for field in &mut outer.fields {
-            field.replace(&mut |expr| match expr.function().filter(|_| is_computed(expr)) {
+            field.replace(&mut |expr| match expr.function().filter(|_| has_computed_argument(expr)) {
                 Some(function) => {
-                    Some(Typed::call(function, [&[moved(&expr.args[0])], &expr.args[1..]].concat()))
+                    let is_constant = |it: &Typed| it.columns().next().is_none();
+                    let args =
+                        expr.args.iter().map(|it| if is_constant(it) { it.clone() } else { moved(it) });
+                    Some(Typed::call(function, args.collect()))
                 }
                 None => expr.as_column().map(|_| moved(expr)),
             });
         }
-        outer.sources = vec![BoundSource { relation: Relation::Subquery(Rc::new(inner)), condition: None }];
-        Some(Box::new(outer))
+        (outer, inner)
     }
+}
+
+fn has_computed_argument(call: &Typed) -> bool {
+    call.function().is_some() && call.args[0].function().is_none() && !call.args[0].args.is_empty()
 }

@@ -2,7 +2,7 @@
 //! function calls to run, and the output columns.
 //!
 //! - [`plan`] builds the scans and their [`inputs`], the [`calls`] and the output columns ([`eval`]).
-//!   [`combine`] and [`arrange`] build plans that read other plans.
+//!   [`combine`], [`nested`], [`series`] and [`arrange`] build plans that read other plans.
 //! - [`subqueries`] decides how each query reads its subqueries.
 //! - [`pushdown`] decides which work the cores do.
 
@@ -14,11 +14,13 @@ pub(crate) mod date_parts;
 mod derived;
 pub(crate) mod eval;
 pub(crate) mod inputs;
+pub(crate) mod nested;
 pub(crate) mod operators;
 pub(crate) mod partials;
 mod planner;
 pub(crate) mod pushdown;
 mod row_order;
+pub(crate) mod series;
 pub(crate) mod subqueries;
 mod tree;
 

@@ -4,18 +4,54 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::model::FieldType;
 
 use super::eval::ColumnExpr;
+use crate::bind::tree::SeriesKey;
 pub(crate) use crate::bind::tree::SortKey;
+use crate::bind::types::Type;
 use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
 use crate::functions::schedule::Schedule;
+use crate::functions::shift::Shift;
+use crate::window::Windows;
 
-/// How a plan turns the rows of its sources into its own. Only a `Select` has inputs and calls. The sources
-/// of the others are subqueries, whose rows they read unchanged.
+/// How a plan turns the rows of its sources into its own. Only `Select` and `Regroup` have inputs and calls.
+/// The sources of all but `Select` are subqueries, whose rows they read unchanged.
 #[derive(Debug, Clone)]
 pub(crate) enum Operator {
     Select,
     Combine(Combination),
     Arrange(Arrangement),
+    Rank(Ranking),
+    Regroup(Regrouping),
+    /// Replaces these columns of the source with their sums over all series.
+    Totals(Vec<usize>),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Ranking {
+    /// Each key with whether it ascends. A value is a column of the second source.
+    pub keys: Vec<(SeriesKey<usize>, bool)>,
+    /// Whether the keys give the usual order of series.
+    pub restores_order: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Regrouping {
+    /// One for each of the plan's dimensions.
+    pub origins: Vec<TagOrigin>,
+    /// The types of the source's columns after the inputs.
+    pub types: Vec<Type>,
+    /// Whether the source returns a count and a [histogram](crate::functions::histogram) for each window.
+    pub reads_histograms: bool,
+    /// Whether the reader accepts the rows of a series in several turns.
+    pub is_streamed: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TagOrigin {
+    /// A dimension of the source.
+    Tag(usize),
+    /// A column of the source, counted after the inputs.
+    Column(usize),
 }
 
 /// The joined rows have one column per call, then one per date part.
@@ -43,6 +79,10 @@ pub(crate) struct Part {
 pub(crate) enum PartKind {
     /// The source returns the results.
     Results,
+    /// The source returns the results of earlier windows.
+    Shifted(Shift),
+    /// The source returns the values to add up, from the start of the period that contains `first`.
+    RunningTotal { periods: Windows, first: i64 },
     /// The source returns the input of each function, which has the given type.
     ByDateParts(Vec<(Reduce, FieldType)>),
     /// The source returns the points, or the encoded segments, of each stored series.

@@ -76,7 +76,7 @@ fn split(node: &CallNode, plan: &Plan, has_exact_sums: bool) -> Option<(usize, &
         Reduce::Min => &[PartialKind::Min],
         Reduce::Max => &[PartialKind::Max],
         Reduce::Stddev => &[PartialKind::Moments],
-        Reduce::Count | Reduce::Median | Reduce::Mode => &[PartialKind::Values],
+        Reduce::Count | Reduce::Median | Reduce::Mode | Reduce::Histogram => &[PartialKind::Values],
         // Otherwise the result's timestamp shows which of several equal values was selected.
         Reduce::Percentile(_) if *uses_window_time => &[PartialKind::Values],
         _ => return None,

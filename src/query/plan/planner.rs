@@ -75,10 +75,13 @@ impl Planner<'_> {
 
     /// Plans one SELECT that groups by the tags in `dimensions`. If it is a subquery, the first
     /// `outer_dimension_count` of them are the outer query's.
-    async fn plan(&self, dimensions: Vec<String>, outer_dimension_count: usize) -> Result<Plan> {
+    pub(super) async fn plan(&self, dimensions: Vec<String>, outer_dimension_count: usize) -> Result<Plan> {
         match &self.select.error {
             Some(error) => Err(error.clone()),
-            None if self.select.is_arranged() => {
+            None if !self.select.series_order.is_empty() => {
+                Box::pin(self.plan_ranked(dimensions, outer_dimension_count)).await
+            }
+            None if self.select.is_arranged() && !self.select.is_streamed() => {
                 Box::pin(self.plan_arranged(dimensions, outer_dimension_count)).await
             }
             None => self.plan_rows(dimensions, outer_dimension_count).await,
@@ -91,8 +94,12 @@ impl Planner<'_> {
         dimensions: Vec<String>,
         outer_dimension_count: usize,
     ) -> Result<Plan> {
-        if self.select.is_combined {
+        if self.select.has_totals() {
+            return Box::pin(self.plan_totals(dimensions)).await;
+        } else if self.select.is_combined {
             return Box::pin(self.plan_combined(dimensions)).await;
+        } else if !self.select.computed_tags.is_empty() {
+            return Box::pin(self.plan_regrouped(dimensions)).await;
         }
         let rewritten = self.select.with_computed_arguments();
         let planner = self.for_select(rewritten.as_deref().unwrap_or(self.select));
@@ -116,7 +123,7 @@ impl Planner<'_> {
     }
 
     /// Returns [`SubquerySource::only_for`] for each copy of a subquery.
-    fn subquery_copies(&self, plan: &Plan) -> Result<Vec<Option<(i64, i64)>>> {
+    pub(super) fn subquery_copies(&self, plan: &Plan) -> Result<Vec<Option<(i64, i64)>>> {
         let ranges = BTreeSet::from_iter(plan.calls.iter().map(|call| call.node.read_range()));
         if ranges.len() < 2 || self.select.reads_points() {
             return Ok(vec![None]);
@@ -134,7 +141,7 @@ impl Planner<'_> {
     }
 
     /// Sets the inputs, calls and outputs of a plan.
-    async fn plan_columns(&self, plan: &mut Plan) -> Result<()> {
+    pub(super) async fn plan_columns(&self, plan: &mut Plan) -> Result<()> {
         let (select, mut inputs) = (self.select, Inputs::default());
         // For each distinct call, its index in the plan, or `None` if its field does not exist.
         let (mut positions, mut calls, mut selected) = (HashMap::new(), Vec::new(), Vec::new());
@@ -317,7 +324,7 @@ fn plan_output(
         (_, Some(Some(call))) => Output::Call(call),
         (_, Some(None)) if filled(field).is_none() => Output::Absent,
         (Node::GroupTag(key), _) => match plan.dimensions.iter().position(|dimension| dimension == key) {
-            Some(dimension) => Output::Dimension(dimension),
+            Some(dimension) => Output::dimension(dimension, field.kind),
             // The query is raw, so all of its inputs are auxiliary.
             None => {
                 let input = inputs.position(&Rc::new(InputColumn::new(key, Type::Tag, Vec::new())));

@@ -56,7 +56,7 @@ pub(super) fn push_down_functions(plan: &mut Plan, support: ScanSupport) {
 }
 
 fn choose(plan: &Plan, support: ScanSupport) -> Option<Pushdown> {
-    if plan.calls.is_empty() {
+    if plan.calls.is_empty() || !plan.is_select() {
         return None;
     }
     let derivations = derivations(plan)?;
@@ -147,6 +147,7 @@ fn derivation(outer: &Plan, subquery: &SubquerySource) -> Option<Derivation> {
         Output::Computed(expr) => Some(expr.with_columns(&mut |aux| input(aux))),
         Output::Dimension(at) => Some(tag(&inner.dimensions[*at])),
         Output::Tag(aux) => (!inner.reads_subquery()).then(|| tag(&inner.inputs[inner.aux[*aux]].name)),
+        Output::NumericDimension(..) => None,
         Output::Absent | Output::Call(_) => Some(Expr::column(None)),
     };
     let available: Vec<Expr> = inner.outputs.iter().map(expression).collect::<Option<_>>()?;

@@ -1,6 +1,6 @@
 //! The order in which a plan returns its rows, which is part of the [contract](crate::exec::contract).
 
-use super::operators::Operator;
+use super::operators::{Operator, PartKind};
 use super::tree::{CallInput, CallNode, Plan, PlannedSource, RowOrder, SubquerySource};
 use crate::functions::reduce::Reduce;
 use crate::functions::transform::Transform;
@@ -18,6 +18,9 @@ impl Plan {
         match (&self.operator, self.calls.first().map(|call| &call.node)) {
             _ if self.ranks_series() => RowOrder::Listed,
             (Operator::Combine(parts), _) if !parts.date_parts.is_empty() => RowOrder::Listed,
+            (Operator::Arrange(steps), _) if steps.row_order.iter().any(|key| key.column.is_some()) => {
+                RowOrder::Listed
+            }
             (Operator::Arrange(steps), _) if !steps.row_order.is_empty() => RowOrder::Time,
             (_, None) => self.input_order(),
             // As in InfluxDB, these always ascend within a window.
@@ -30,9 +33,13 @@ impl Plan {
         }
     }
 
-    /// Returns whether ORDER BY sorts the series by their values.
+    /// Returns whether ORDER BY or SORDER BY sorts the series by their values.
     pub(crate) fn ranks_series(&self) -> bool {
-        matches!(&self.operator, Operator::Arrange(steps) if !steps.series_order.is_empty())
+        match &self.operator {
+            Operator::Arrange(steps) => !steps.series_order.is_empty(),
+            Operator::Rank(ranking) => !ranking.restores_order,
+            _ => false,
+        }
     }
 
     pub(crate) fn has_one_row_per_window(&self) -> bool {
@@ -48,8 +55,18 @@ impl Plan {
             }
         }
         let is_windowed = |plan: &Self| plan.calls.iter().all(|call| has_one_row(&call.node));
-        match self.operator {
-            Operator::Combine(_) => self.subqueries().all(is_windowed),
+        match &self.operator {
+            Operator::Combine(combination) => self.subqueries().enumerate().all(|(at, source)| {
+                let mut parts = combination.parts.iter().filter(|part| part.source == at);
+                match parts.any(|part| matches!(part.kind, PartKind::Results | PartKind::RunningTotal { .. }))
+                {
+                    true => source.has_empty_result || source.has_one_row_per_window(),
+                    false => is_windowed(source),
+                }
+            }),
+            Operator::Rank(_) | Operator::Totals(_) => {
+                self.subqueries().take(1).all(Self::has_one_row_per_window)
+            }
             _ => !self.calls.is_empty() && is_windowed(self),
         }
     }

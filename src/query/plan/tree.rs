@@ -15,6 +15,7 @@ use super::inputs::Input;
 use super::operators::Operator;
 use super::pushdown::Pushdown;
 use crate::bind::tree::StoredMeasurement;
+use crate::bind::types::Type;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
 use crate::functions::transform::Transform;
@@ -130,10 +131,20 @@ pub(crate) enum Output {
     Computed(Box<ColumnExpr>),
     /// A GROUP BY tag that the outer query reads.
     Dimension(usize),
+    /// A computed tag that HAVING or ORDER BY reads as a number.
+    NumericDimension(usize, FieldType),
     /// A per-row tag that the outer query reads, by index into [`Plan::aux`].
     Tag(usize),
     /// A column that is null in every row.
     Absent,
+}
+
+impl Output {
+    pub(super) fn dimension(at: usize, kind: Type) -> Self {
+        kind.field_type()
+            .filter(|_| kind.is_number())
+            .map_or(Self::Dimension(at), |it| Self::NumericDimension(at, it))
+    }
 }
 
 impl Plan {
@@ -263,6 +274,13 @@ impl CallNode {
         let (Self::Reduce { input, .. } | Self::Transform { input, .. } | Self::HoltWinters { input, .. }) =
             self;
         input
+    }
+
+    /// Makes a selector return the times of its points instead of those of its windows.
+    pub(super) fn keep_point_times(&mut self) {
+        if let Self::Reduce { uses_window_time, fill, .. } = self {
+            (*uses_window_time, *fill) = (false, None);
+        }
     }
 
     /// Returns the inclusive time range that the call reads.

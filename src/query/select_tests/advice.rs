@@ -98,7 +98,7 @@ fn extensions_reject_what_can_never_match() {
         ("max(millis) FROM http GROUP BY code HAVING code = 500", "code is a tag"),
         ("max(millis) AS m FROM http HAVING m > '1'", "only numbers have an order"),
         ("count(millis) FROM http GROUP BY host HAVING count(millis) = 0", "series without points"),
-        ("max(millis) AS worst, CASE WHEN worst > 90 THEN 1 END FROM http", "worst in CASE is an alias"),
+        ("max(millis) AS worst, CASE WHEN worst > 90 THEN 1 END FROM http", "worst is an alias"),
         ("sum(meter.kwh) * last(price.eur) FROM meter, price WHERE id = 'main'", "write meter.id"),
         ("millis FROM http WHERE date_part('hour', time) = '0'", "is a number, and '0' is a string"),
     ] {

@@ -139,8 +139,7 @@ fn case_rejects_a_name_that_no_subquery_can_return() {
         ("sum(CASE WHEN host::tag = 'x' THEN v END) FROM (SELECT v FROM a)".to_owned(), "host"),
         ("CASE WHEN max(v) > 1 THEN 1 END FROM (SELECT mean(v) FROM a GROUP BY host)".to_owned(), "v"),
     ] {
-        let (query, error) =
-            (format!("SELECT {query}"), format!("{name} in CASE is not returned by a subquery"));
+        let (query, error) = (format!("SELECT {query}"), format!("{name} is not returned by a subquery"));
         assert!(values(&two_hosts(), &query).contains(&error), "{query}");
         let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
         let checked = crate::check_continuous_query(&statement, 0);

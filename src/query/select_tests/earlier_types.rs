@@ -162,7 +162,7 @@ fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
                 Err(error) => {
                     let is_expected = asks_for_cast(&error, history)
                         || in_range.is_err()
-                        || error.contains("CASE in a function must use");
+                        || error.contains("an expression in a function must use");
                     assert!(is_expected, "{select} {history:?}: {error}");
                     continue;
                 }

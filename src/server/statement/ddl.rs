@@ -6,7 +6,7 @@
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
-    Fill, SelectStatement, Statement, SubscriptionMode, WriteLimitOptions,
+    Statement, SubscriptionMode, WriteLimitOptions,
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
@@ -233,7 +233,7 @@ pub(crate) async fn create_continuous_query(
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
     // Any node may become the leader, which runs the query.
-    if meta.feature_level < NEWER_SYNTAX_LEVEL && has_newer_syntax(&create.select) {
+    if meta.feature_level < NEWER_SYNTAX_LEVEL && tidemark_query::compile::has_newer_syntax(&create.select) {
         return Err(MetaError::UpgradeIncomplete.into());
     }
     let warning = tidemark_query::check_continuous_query(&create.select, now)?;
@@ -247,17 +247,6 @@ pub(crate) async fn create_continuous_query(
         Some(warning) => sink.message("warning", &warning).await,
         None => Ok(()),
     }
-}
-
-/// Returns whether the canonical text of a statement needs [`NEWER_SYNTAX_LEVEL`].
-fn has_newer_syntax(select: &SelectStatement) -> bool {
-    let mut has_max_age = matches!(select.fill, Fill::Carry { max_age: Some(_) });
-    for expr in select.fields.iter().map(|field| &field.expr).chain(&select.having) {
-        expr.walk(&mut |it| has_max_age |= matches!(it.arguments_of("time_weighted_mean"), Some([_, _])));
-    }
-    has_max_age
-        || select.sort_fields.iter().any(|field| field.data_type.is_some())
-        || select.subqueries().any(has_newer_syntax)
 }
 
 /// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.

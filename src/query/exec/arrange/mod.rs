@@ -2,6 +2,7 @@
 //!
 //! Without sorting, batches stream through. Sorted rows count against the query's memory budget.
 
+mod rank;
 mod sort_key;
 mod sorted_rows;
 
@@ -10,6 +11,7 @@ use std::rc::Rc;
 
 use tidemark_engine::scan::filter::selected_rows;
 
+pub(super) use self::rank::RankStream;
 use self::sorted_rows::SortedRows;
 use super::project::{chunk_rows, project};
 use super::row_stream::Cursor;
@@ -144,11 +146,7 @@ impl<'a> ArrangeStream<'a> {
         let Some(mut rows) = self.current.take() else { return Ok(()) };
         rows.skip(plan.offset).await;
         if let Some(mut key) = rows.first_key(&self.steps.series_order) {
-            // The tags of an outer query come first in `dimensions`, which must not affect the order.
-            let mut tags: BTreeMap<&String, &Vec<u8>> = BTreeMap::new();
-            tags.extend(plan.dimensions.iter().zip(&series.tags));
-            sort_key::push_text(&mut key, &series.name);
-            tags.into_values().for_each(|text| sort_key::push_text(&mut key, text));
+            sort_key::push_series(&mut key, &plan.dimensions, &series);
             self.ranked.insert(key, rows);
         }
         Ok(())

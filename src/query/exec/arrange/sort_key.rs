@@ -3,27 +3,40 @@
 use tidemark_engine::model::Value;
 
 use crate::plan::operators::SortKey;
+use crate::rows::SeriesId;
 
 /// Replaces `out` with the key of a row. `value` returns one of its columns.
 pub(super) fn encode(out: &mut Vec<u8>, keys: &[SortKey], time: i64, value: impl Fn(usize) -> Option<Value>) {
     out.clear();
     for key in keys {
-        let value = key.column.map_or(Some(Value::Integer(time)), &value);
-        // NaN is returned as null, and nulls are last in both directions.
-        let value = value.filter(|value| !matches!(value, Value::Float(number) if number.is_nan()));
-        out.push(u8::from(value.is_none()));
-        let start = out.len();
-        match value {
-            None => {}
-            Some(Value::Float(number)) => push_number(out, number, 0),
-            Some(Value::Integer(number)) => push_integer(out, number.into()),
-            Some(Value::Unsigned(number)) => push_integer(out, number.into()),
-            Some(Value::Boolean(boolean)) => out.push(boolean.into()),
-            Some(Value::String(text)) => push_text(out, &text),
-        }
-        if !key.ascending {
-            out[start..].iter_mut().for_each(|byte| *byte = !*byte);
-        }
+        push_value(out, key.column.map_or(Some(Value::Integer(time)), &value), key.ascending);
+    }
+}
+
+/// Appends the name and the tags. Those of an outer query come first in `dimensions`, which must not affect
+/// the order.
+pub(super) fn push_series(out: &mut Vec<u8>, dimensions: &[String], series: &SeriesId) {
+    let mut tags = Vec::from_iter(dimensions.iter().zip(&series.tags));
+    tags.sort_unstable();
+    push_text(out, &series.name);
+    tags.into_iter().for_each(|(_, text)| push_text(out, text));
+}
+
+pub(super) fn push_value(out: &mut Vec<u8>, value: Option<Value>, ascending: bool) {
+    // NaN is returned as null, and nulls are last in both directions.
+    let value = value.filter(|value| !matches!(value, Value::Float(number) if number.is_nan()));
+    out.push(u8::from(value.is_none()));
+    let start = out.len();
+    match value {
+        None => {}
+        Some(Value::Float(number)) => push_number(out, number, 0),
+        Some(Value::Integer(number)) => push_integer(out, number.into()),
+        Some(Value::Unsigned(number)) => push_integer(out, number.into()),
+        Some(Value::Boolean(boolean)) => out.push(boolean.into()),
+        Some(Value::String(text)) => push_text(out, &text),
+    }
+    if !ascending {
+        out[start..].iter_mut().for_each(|byte| *byte = !*byte);
     }
 }
 
@@ -39,7 +52,7 @@ fn push_number(out: &mut Vec<u8>, number: f64, error: i16) {
     out.extend((error ^ i16::MIN).to_be_bytes());
 }
 
-pub(super) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
+fn push_text(out: &mut Vec<u8>, text: &[u8]) {
     for byte in text {
         out.push(*byte);
         out.extend((*byte == 0).then_some(1));

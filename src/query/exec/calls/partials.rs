@@ -28,9 +28,10 @@ pub(super) async fn from_partials(
     };
     let CallNode::Reduce { function, input, uses_window_time, .. } = &call.node else { return Ok(None) };
     let (column, needs_values) = match (input, call.node.count_distinct_column()) {
-        (CallInput::Column(column), _) => {
-            (*column, matches!(function, Reduce::Median | Reduce::Percentile(_) | Reduce::Mode))
-        }
+        (CallInput::Column(column), _) => (
+            *column,
+            matches!(function, Reduce::Median | Reduce::Percentile(_) | Reduce::Mode | Reduce::Histogram),
+        ),
         (_, Some(column)) => (column, true),
         (_, None) => return Ok(None),
     };

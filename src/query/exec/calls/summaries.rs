@@ -11,6 +11,7 @@ use crate::exec::pushed::MergedPartials;
 use crate::functions::Points;
 use crate::functions::counter::encode_segment;
 use crate::functions::distribution::{self, Frequencies};
+use crate::functions::histogram::Histogram;
 use crate::functions::hll::SketchAggregate;
 use crate::functions::reduce::Reduce;
 use crate::functions::statistics::{median_of, median_positions, percentile_position};
@@ -93,6 +94,16 @@ pub(super) async fn from_values(
                 && distribution::contains(parts, zero, context).await?)
         };
         let value = match function {
+            Reduce::Histogram => {
+                let mut histogram = Histogram::default();
+                for part in parts {
+                    part.singles.iter().for_each(|key| histogram.add(*key, 1));
+                    part.counted.iter().for_each(|(key, count)| histogram.add(*key, *count));
+                    context.check_memory(histogram.bytes() + points.bytes())?;
+                    context.consume_cpu_budget(super::POINT_NS * part.entries() as u64).await?;
+                }
+                Some(histogram.encode())
+            }
             Reduce::Median => {
                 median_of(distribution::select(parts, median_positions(total), context).await?, total, input)
             }

@@ -4,15 +4,16 @@
 
 mod lookback;
 mod parts;
+mod periods;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::model::{Column, ColumnData};
-use tidemark_influxql::ast::Fill;
 
 use self::lookback::Lookback;
 use self::parts::{PartInput, PartReader};
+use self::periods::WindowPairs;
 use super::calls::join;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
@@ -20,7 +21,7 @@ use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
 use crate::functions::Points;
 use crate::functions::counter::CounterFunction;
-use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
+use crate::functions::fill::fill_columns;
 use crate::functions::schedule::SelectedTime;
 use crate::plan::Plan;
 use crate::plan::operators::{Combination, Part, PartKind};
@@ -64,10 +65,11 @@ impl<'a> CombineStream<'a> {
             let (schedule, last_times) = match &part.kind {
                 PartKind::Counter(_, schedule) => (schedule.as_deref(), None),
                 PartKind::Carry { last_times, .. } => (None, last_times.map(open)),
-                PartKind::Results | PartKind::ByDateParts(_) => (None, None),
+                _ => (None, None),
             };
             let selected_time = schedule.map(|schedule| SelectedTime::new(schedule, plan.windows, &context));
-            PartInput { source, earlier: earlier.map(open), last_times, selected_time }
+            let pairs = WindowPairs::new(&context);
+            PartInput { source, earlier: earlier.map(open), last_times, selected_time, pairs }
         };
         let inputs = combination.parts.iter().map(open_part).collect();
         Self { plan, combination, inputs, context, output: OutputQueue::default() }
@@ -123,11 +125,7 @@ impl<'a> CombineStream<'a> {
         context.consume_cpu_budget(CALL_NS * calls.len() as u64).await?;
         let mut calls = calls.into_iter().map(Into::into).collect();
         let (times, mut columns, _) = join(&mut calls, plan, context).await?;
-        fill_absent(&mut columns, plan.fill, context).await?;
-        let mut copies = StringCopies::default();
-        for column in columns.iter_mut().filter(|_| plan.fill == Fill::Previous) {
-            carry_forward(column, &[], &mut None, &mut copies, context).await?;
-        }
+        fill_columns(&mut columns, plan.fill, &mut Vec::new(), context).await?;
         columns.extend(
             key.iter()
                 .map(|part| Column { data: ColumnData::Integer(vec![*part; times.len()]), present: None }),

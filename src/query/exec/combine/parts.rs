@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_influxql::ast::Fill;
 
+use super::periods::WindowPairs;
 use super::{CALL_NS, DateKey, first_in_order};
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
@@ -23,7 +24,7 @@ use crate::rows::{self, SeriesId};
 use crate::window::result_time;
 
 /// Estimated cost of one row, in nanoseconds.
-const ROW_NS: u64 = 30;
+pub(super) const ROW_NS: u64 = 30;
 
 /// The running sources of a [`Part`].
 pub(super) struct PartInput<'a> {
@@ -32,6 +33,7 @@ pub(super) struct PartInput<'a> {
     pub earlier: Option<Cursor<'a>>,
     pub last_times: Option<Cursor<'a>>,
     pub selected_time: Option<SelectedTime<'a>>,
+    pub pairs: WindowPairs,
 }
 
 impl<'a> PartInput<'a> {
@@ -57,6 +59,14 @@ impl PartReader<'_> {
         let results = match &self.part.kind {
             PartKind::ByDateParts(functions) => return self.reduce_by_date(source, functions).await,
             PartKind::Results => self.read_results(source, &types).await?,
+            PartKind::Shifted(shift) => {
+                let points = self.read_results(source, &types).await?.remove(0);
+                vec![self.shift(points, shift, &mut input.pairs).await?]
+            }
+            PartKind::RunningTotal { periods, first } => {
+                let points = self.read_results(source, &types).await?.remove(0);
+                vec![self.running_total(points, *periods, *first).await?]
+            }
             PartKind::Counter(function, _) => vec![self.count(input, *function).await?],
             PartKind::Carry { hold, .. } => vec![self.carry(input, *hold, types[0]).await?],
         };
@@ -72,7 +82,7 @@ impl PartReader<'_> {
         let mut results: Vec<Points> = types.iter().map(|kind| Points::empty(*kind, &[])).collect();
         while let Some(mut batch) = source.next_if(|series| self.is_in_group(series)).await? {
             // A selector that is alone in its part has the time of its point.
-            if self.plan.windows.interval.is_none() {
+            if self.plan.windows.interval.is_none() && matches!(self.part.kind, PartKind::Results) {
                 batch.times.fill(result_time(self.plan.windows.start));
             }
             for ((points, column), kind) in results.iter_mut().zip(&batch.columns).zip(types) {
@@ -209,7 +219,7 @@ impl PartReader<'_> {
         Ok(best)
     }
 
-    async fn reverse_if_descending(&self, points: Points) -> Result<Points> {
+    pub(super) async fn reverse_if_descending(&self, points: Points) -> Result<Points> {
         if self.plan.ascending {
             return Ok(points);
         }

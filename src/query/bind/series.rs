@@ -1,0 +1,86 @@
+//! Binds the clauses that form and order the series of the result: computed tags and SORDER BY.
+
+use super::expr::{Position, exact_type};
+use super::names::Role;
+use super::scope::{Scope, contains};
+use super::tree::{ComputedTag, SeriesKey, Typed};
+use super::types::Type;
+use crate::compile::columns::field_name;
+use crate::compile::walk::{as_name, references};
+use crate::error::{Result, bail};
+
+impl Scope<'_> {
+    /// Binds the computed tags, and adds them to the GROUP BY tags. The sources and the expressions on points
+    /// must be bound first, because they do not see these names.
+    pub(super) async fn bind_computed_tags(&mut self) -> Result<()> {
+        let written = &self.select.statement.computed_tags;
+        for tag in written {
+            let (name, at) = (field_name(tag), Position::new(Role::Selected).in_expression());
+            let is_read = written.iter().flat_map(|it| references(&it.expr)).any(|it| it.name == name);
+            if contains(&self.dimensions, &name) && !is_read {
+                bail!(
+                    "GROUP BY {tag} would replace the stored tag {name}; to keep its values, use coalesce()"
+                );
+            }
+            let value = self.bind_expr(&tag.expr, at).await?;
+            if !self.joined.is_empty() && value.columns().any(|column| column.kind != Type::Tag) {
+                bail!("GROUP BY {tag}: a join needs unqualified tags");
+            }
+            self.report_mismatched_fields();
+            let renamed = as_name(&tag.expr).filter(|_| value.kind == Type::Tag).map(|it| it.name.clone());
+            self.computed_tags.push(ComputedTag {
+                name,
+                renamed,
+                value: Typed { kind: exact_type(&value), ..value },
+            });
+        }
+        self.dimensions.extend(written.iter().map(field_name));
+        self.dimensions.sort();
+        self.dimensions.dedup();
+        Ok(())
+    }
+
+    /// Returns whether a computed tag is this stored tag under another name.
+    pub(super) fn is_renamed(&self, tag: &str) -> bool {
+        let names = self.select.statement.computed_tags.iter().filter_map(|it| as_name(&it.expr));
+        names.filter(|it| it.name == tag).any(|it| match it.data_type {
+            None => !self.types(tag, None).has_field(),
+            cast => cast == Type::Tag.cast(),
+        })
+    }
+
+    /// Returns the type in which a GROUP BY tag is sorted and compared.
+    pub(super) fn type_of_tag(&self, name: &str) -> Type {
+        let computed = self.computed_tags.iter().find(|it| it.name == name && it.value.kind.is_number());
+        computed.map_or(Type::Tag, |it| it.value.kind)
+    }
+
+    /// Returns the keys of SORDER BY. Without any, numeric tags need keys wherever their order shows.
+    pub(super) async fn bind_series_order(&mut self) -> Result<Vec<(SeriesKey<Typed>, bool)>> {
+        let (statement, mut keys) = (&self.select.statement, Vec::new());
+        for key in &statement.series_order {
+            let bound = match as_name(&key.expr) {
+                None => {
+                    let at = Position { in_extension: true, ..Position::new(Role::Selected) };
+                    SeriesKey::Value(self.bind_expr(&key.expr, at).await?)
+                }
+                Some(tag) if self.is_grouped(&tag.name) || !self.has_data() => self.tag_key(&tag.name),
+                Some(other) => bail!("{other} in SORDER BY is neither an aggregate nor a GROUP BY tag"),
+            };
+            self.report_mismatched_fields();
+            keys.push((bound, key.ascending));
+        }
+        let shows_order = (self.outer.is_none() && statement.target.is_none())
+            || (statement.slimit, statement.soffset) != (0, 0);
+        let has_numbers = self.computed_tags.iter().any(|it| it.value.kind.is_number());
+        if keys.is_empty() && has_numbers && shows_order && !statement.sorts_by_values() {
+            let tags = self.dimensions.iter().map(|name| self.tag_key(name));
+            keys.extend([SeriesKey::Name].into_iter().chain(tags).map(|key| (key, self.select.ascending)));
+        }
+        Ok(keys)
+    }
+
+    fn tag_key(&self, name: &str) -> SeriesKey<Typed> {
+        SeriesKey::Tag(name.to_owned(), self.type_of_tag(name))
+    }
+}
