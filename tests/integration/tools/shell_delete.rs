@@ -39,7 +39,8 @@ m,host=it's\ "é"\,\=\n;--,a"\ b.c=x\\y v=902 1700000000000000001
 m,host=2020-01-01,value=x,from=y v=903 -9223372036854775806
 m,host=a v=904 9223372036854775806"#,
     );
-    let query = "SELECT v FROM m WHERE v >= 900 tz('Europe/Amsterdam')";
+    let query = "SELECT v FROM m WHERE CAST(v AS integer) >= 900 AND other IS NULL OR v = 900 \
+                 tz('Europe/Amsterdam')";
     let review = execute(&node, &format!("\\delete {query}"));
     let line = "DELETE FROM autogen.m WHERE \"a\\\" b.c\"::tag = '' AND disk::tag = '' \
                 AND \"from\"::tag = '' AND host::tag = 'a' AND value::tag = '' \
@@ -92,6 +93,8 @@ fn inexact_deletes_are_refused() {
         ("SELECT v FROM (SELECT v FROM m)", "one measurement"),
         ("SELECT v FROM /m/", "one measurement"),
         ("SELECT max(v) FROM m", "stored fields"),
+        ("SELECT v FROM m GROUP BY v AS h", "stored fields"),
+        ("SELECT v FROM m GROUP BY * SORDER BY max(v) SLIMIT 1", "stored fields"),
         ("SELECT v INTO n FROM m", "stored fields"),
         ("SELECT v FROM m LIMIT 1", "GROUP BY *"),
         ("SELECT v FROM m GROUP BY h SOFFSET 1", "GROUP BY *"),

@@ -37,6 +37,7 @@ test('each result opens in the view that suits it, in its time zone', async () =
     [months, '.bars', '2024-01-01 30 2024-02-01 -10'],
     [`${months} tz('Asia/Tokyo')`, '.bars', '2024-01-01 30 2024-02-01 -10'],
     ["SELECT sum(v) FROM kwh GROUP BY date_part('hour', time)", '.bars', '0 30 1 -10'],
+    ['SELECT count(v) FROM kwh GROUP BY floor(v / 20) * 20 AS bucket', '.bars', '-20 1 20 1'],
     ['SELECT max(v) FROM kwh GROUP BY site ORDER BY max', '.bars', 'b -10 a 30'],
   ]) {
     await open(q)
