@@ -80,6 +80,7 @@ fn cluster_survives_operations_that_once_failed() {
     with_large_stack(|| {
         for (seed, situation) in [
             (1644, "hints for a new owner whose disk has stalled"),
+            (3596, "the only voter is cut off at the end of a decommission"),
             (8603, "the first peer joins during a snapshot"),
             (9585, "a replaced owner is cut off from the leader"),
             (12474, "the WAL of a wiped node has the only copy of a write"),

@@ -73,8 +73,12 @@ fn refuses_writes(run: &Run, node: usize) -> bool {
 /// Returns whether a list gives one of `nodes` as a cause, or says that it comes from an outdated view.
 fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[usize]) -> bool {
     let meta = client.running.node.cores().view().current();
-    // One of two nodes cannot tell whose link has failed.
-    let may_blame_peer = meta.nodes.len() == 2 && nodes == [client.node] && !refuses_writes(run, client.node);
+    // One of two nodes cannot tell whose link has failed. Nor can their only voter while a third node leaves.
+    let staying = meta.nodes.iter().filter(|node| !meta.topology.is_decommissioning(node.id)).count();
+    let is_only_voter = staying == 2 && client.running.node.cores().has_lease();
+    let may_blame_peer = (meta.nodes.len() == 2 || is_only_voter)
+        && nodes == [client.node]
+        && !refuses_writes(run, client.node);
     let ids = Vec::from_iter(nodes.iter().filter_map(|node| run.audit.borrow().id_of(*node)));
     let is_affected = |name: &str| ids.iter().any(|id| node_name(&meta, *id) == name);
     ids.iter().any(|id| meta.node(*id).is_none())
