@@ -41,6 +41,37 @@ fn examples_produce_the_documented_output() {
     assert!(count > 0, "found no examples in README.md or docs/reference");
 }
 
+/// Grafana takes the first column for milliseconds, and gives each of the others a single type.
+#[test]
+fn cookbook_results_have_the_shape_that_grafana_reads() {
+    let (node, directory) = (Node::start(""), tempfile::tempdir().expect("failed to create a directory"));
+    let examples = Page::read(Path::new("docs/reference/cookbook.md")).examples;
+    let (setup, recipes) = examples.split_at(3);
+    setup.iter().for_each(|it| it.run(&node.client(), directory.path()).expect("the setup failed"));
+    let (script, responses) = (directory.path().join("q"), directory.path().join("responses"));
+    let shell = std::fs::read_to_string(&script).expect("failed to read the script");
+    let (_, query) = shell.trim().split_once("-execute ").expect("the script runs no query");
+    let url = format!("{}/query?db=mydb&epoch=ms", node.client().address);
+    let request = format!("[[ $1 != SELECT* || $1 = *INTO* ]] || curl -s '{url}' --data-urlencode q={query}");
+    std::fs::write(&script, format!("{request} >> responses\n{shell}")).expect("failed to write the script");
+    recipes.iter().for_each(|it| it.run(&node.client(), directory.path()).expect("a recipe failed"));
+    let responses = std::fs::read_to_string(responses).expect("failed to read the responses");
+    assert!(responses.lines().count() >= 11, "{responses}");
+    for line in responses.lines() {
+        let response: serde_json::Value = serde_json::from_str(line).expect(line);
+        for series in response["results"][0]["series"].as_array().expect(line) {
+            let rows = series["values"].as_array().expect(line);
+            assert_eq!(series["columns"][0], "time", "{line}");
+            assert!(rows.is_sorted_by_key(|row| row[0].as_i64().expect(line)), "{line}");
+            assert!(series["tags"].as_object().into_iter().flatten().all(|tag| tag.1.is_string()), "{line}");
+            for column in 1..series["columns"].as_array().expect(line).len() {
+                let values = rows.iter().map(|row| &row[column]).filter(|value| !value.is_null());
+                assert_eq!(values.map(std::mem::discriminant).collect::<HashSet<_>>().len(), 1, "{line}");
+            }
+        }
+    }
+}
+
 #[test]
 fn relative_links_and_anchors_resolve() {
     let (mut count, mut broken) = (0, Vec::new());
