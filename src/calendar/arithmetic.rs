@@ -20,6 +20,11 @@ fn from_local(local: NaiveDateTime, zone: Option<Zone>) -> Option<i64> {
     zone.map_or(local, |zone| zone.to_utc(local)).and_utc().timestamp_nanos_opt()
 }
 
+/// Returns the time at which the local clock shows `local` nanoseconds since 1970.
+pub fn from_local_ns(local: i64, zone: Option<Zone>) -> Option<i64> {
+    from_local(to_local(local, None), zone)
+}
+
 /// Returns the same local time on another day.
 pub fn add_days(time: i64, days: i64, zone: Option<Zone>) -> Option<i64> {
     from_local(to_local(time, zone).checked_add_signed(TimeDelta::try_days(days)?)?, zone)

@@ -44,6 +44,15 @@ pub enum QueryError {
 }
 
 impl QueryError {
+    /// Returns the error of an INTO whose computed tags would make one point overwrite another.
+    pub(crate) fn collision(time: i64) -> Self {
+        Self::statement(format!(
+            "INTO stopped, because two points at {} would get the same tags; add * to GROUP BY, or combine \
+             them with a function",
+            tidemark_influxql::display::rfc3339(time)
+        ))
+    }
+
     pub fn statement(text: impl Into<String>) -> Self {
         Self::Statement(truncate_for_error(text.into()))
     }

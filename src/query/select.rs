@@ -8,9 +8,11 @@ use tidemark_influxql::ast::{Fill, SelectStatement};
 
 use super::bind::bind;
 use super::compile::compile;
+use super::compile::walk::statement_calls_any;
 use super::context::{Limits, QueryContext};
-use super::error::{QueryError, Result};
+use super::error::{QueryError, Result, bail};
 use super::exec::PlanStream;
+use super::functions::table::Function;
 use super::plan::pushdown::ScanSupport;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
@@ -55,6 +57,10 @@ pub(crate) async fn prepare<D: DataSource>(
 ) -> Result<(Plan, Annotations)> {
     context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
+    let runs_in_scans = |it: Function| it.is_scalar() && it.needs_level_5();
+    if !source.has_exact_sums() && statement_calls_any(statement, runs_in_scans) {
+        bail!("CAST, coalesce, IS NULL and date_trunc work only once all nodes are upgraded");
+    }
     let bound = bind(Some(source), &compiled, &context.query, context.wants_advice).await?;
     bound.type_error.map_or(Ok(()), Err)?;
     let support = ScanSupport {

@@ -1,5 +1,6 @@
 //! `GROUP BY time` windows, with optional time zone support.
 
+use tidemark_calendar::arithmetic::from_local_ns;
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{TimeRange, Window};
@@ -98,6 +99,17 @@ impl Windows {
             end = end.saturating_add(self.transition_shift(utc_offset, end, every));
         }
         (start, end)
+    }
+
+    /// Like [`bounds`](Self::bounds), but periods of whole days always begin at the same local time.
+    /// InfluxDB's windows with an offset can be an hour off after a clock change.
+    pub(crate) fn period_at(&self, time: i64) -> (i64, i64) {
+        let on_local_clock = || {
+            self.interval.filter(|it| !it.is_calendar() && it.every % DAY == 0)?;
+            let (start, end) = Self { zone: None, ..*self }.bounds(time.checked_add(self.zone_offset(time))?);
+            from_local_ns(start, self.zone).zip(from_local_ns(end, self.zone))
+        };
+        on_local_clock().unwrap_or_else(|| self.bounds(time))
     }
 
     #[inline]

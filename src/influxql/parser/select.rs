@@ -24,13 +24,16 @@ impl Parser<'_> {
         let (dimensions, computed_tags) = self.parse_dimensions(true)?;
         let fill = self.parse_fill()?;
         let having = self.parse_having()?;
-        // SORDER BY may stand anywhere among the clauses for rows.
+        // SORDER BY may stand before or after ORDER BY and the limits.
         let mut series_order = Vec::new();
         self.parse_series_order(&mut series_order)?;
         let sort_fields = self.parse_sort_fields()?;
         self.parse_series_order(&mut series_order)?;
         let limit = self.parse_optional_count(Token::Limit)?;
         let offset = self.parse_optional_count(Token::Offset)?;
+        self.parse_series_order(&mut series_order)?;
+        let slimit = self.parse_optional_count(Token::Slimit)?;
+        let soffset = self.parse_optional_count(Token::Soffset)?;
         self.parse_series_order(&mut series_order)?;
         let select = SelectStatement {
             fields,
@@ -45,8 +48,8 @@ impl Parser<'_> {
             limit,
             offset,
             series_order,
-            slimit: self.parse_optional_count(Token::Slimit)?,
-            soffset: self.parse_optional_count(Token::Soffset)?,
+            slimit,
+            soffset,
             time_zone: self.parse_time_zone()?,
         };
         if self.next_is_word("having") {

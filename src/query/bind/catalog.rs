@@ -51,7 +51,7 @@ impl<D: DataSource> SchemaSource for D {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Catalog<'a> {
+pub(crate) struct Catalog<'a> {
     pub source: &'a dyn SchemaSource,
     pub context: &'a QueryContext,
 }
@@ -69,7 +69,7 @@ impl Catalog<'_> {
     }
 
     /// Returns the schemas of the measurements that match `name`, sorted and merged over `policies`.
-    pub(super) async fn schemas(
+    pub(crate) async fn schemas(
         self,
         policies: &[PolicyName],
         name: &MeasurementName,

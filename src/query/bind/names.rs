@@ -78,6 +78,13 @@ impl Scope<'_> {
         if role == Role::Where {
             return self.bind_in_where(reference, kind).await.map(Typed::column);
         }
+        // The type of an earlier range must not hide the current values.
+        if cast.is_none()
+            && self.levels().any(|it| it.select.has_period)
+            && in_range.distinct_fields().len() > 1
+        {
+            return Err(self.ambiguous(reference, in_range));
+        }
         if cast.is_none() && reference.reads_earlier_points {
             kind = self.type_with_earlier_points(reference, kind)?;
         }

@@ -21,7 +21,15 @@ impl<'a> Scope<'a> {
         }
         let (field_types, mut tags) = self.fields_and_tags().await?;
         tags.retain(|tag| !self.is_renamed(tag));
-        let mut candidates = Vec::from_iter(field_types);
+        let mut candidates = Vec::with_capacity(field_types.len());
+        // A copy must not lose the values that a field has in another type.
+        let is_copy = self.is_copy();
+        for (name, kind) in field_types {
+            let types = if is_copy { self.types(&name, None).distinct_fields() } else { Vec::new() };
+            candidates.push((name.clone(), kind));
+            candidates.extend(types.into_iter().skip(1).map(|kind| (name.clone(), kind)));
+            self.consume(if is_copy { self.sources.len() } else { 0 }).await?;
+        }
         if !candidates.is_empty() && !select.has_dimension_wildcard {
             let is_computed =
                 |tag| select.statement.computed_tags.iter().any(|it| it.alias.as_ref() == Some(tag));
@@ -43,28 +51,22 @@ impl<'a> Scope<'a> {
                 Box::pin(self.expand_field(field, &candidates, &mut fields)).await?;
                 continue;
             }
-            let open = match unnamed.take() {
-                Some(open) => open,
-                None => Box::pin(self.fields_to_name(&candidates)).await?,
-            };
+            let open = unnamed.take().unwrap_or_else(|| self.fields_to_name(&candidates));
             unnamed = Some(Box::pin(self.expand_field(field, &open, &mut fields)).await?);
         }
         Ok(Cow::Owned(fields))
     }
 
-    /// Returns the candidates for `AS *`. A name that holds numbers in one measurement and text in another
-    /// counts twice, so that neither is lost.
-    async fn fields_to_name(&self, candidates: &[(String, Type)]) -> Result<Vec<(String, Type)>> {
+    fn is_copy(&self) -> bool {
+        let statement = &self.select.statement;
+        statement.target.is_some() && statement.has_series_clauses() && !self.select.reads_earlier_points
+    }
+
+    /// Returns the candidates for `AS *`.
+    fn fields_to_name(&self, candidates: &[(String, Type)]) -> Vec<(String, Type)> {
         let columns = self.select.statement.fields.iter().filter(|it| wildcards_in(&it.expr).is_empty());
-        let (taken, mut open) = (BTreeSet::from_iter(columns.map(field_name)), Vec::new());
-        for (name, kind) in candidates.iter().filter(|(name, kind)| kind.is_field() && !taken.contains(name))
-        {
-            self.consume(self.sources.len()).await?;
-            let types =
-                if self.select.reads_earlier_points { (*kind).into() } else { self.types(name, None) };
-            open.extend(types.distinct_fields().into_iter().map(|kind| (name.clone(), kind)));
-        }
-        Ok(open)
+        let taken = BTreeSet::from_iter(columns.map(field_name));
+        candidates.iter().filter(|(name, _)| !taken.contains(name)).cloned().collect()
     }
 
     /// Returns the typed fields and the tag keys of all sources.
@@ -113,7 +115,7 @@ impl<'a> Scope<'a> {
             bail!("unable to use tag wildcard in {}()", function.name());
         }
         let (role, prefix) = (function.map_or(Role::Selected, Role::Argument), field_name(field));
-        let mut remaining = Vec::new();
+        let (mut remaining, is_copied) = (Vec::new(), function.is_none() && self.is_copy());
         for candidate @ (name, kind) in candidates {
             remaining.extend(field.keeps_names().then(|| candidate.clone()));
             if !is_match(name) {
@@ -141,7 +143,8 @@ impl<'a> Scope<'a> {
             };
             if role.accepts(kind) && !is_excluded {
                 let expr = with_innermost(field.expr.clone(), var);
-                let kept_name = remaining.pop().map(|(name, _)| name);
+                let keeps_name = remaining.pop().is_some() || (is_copied && kind.is_field());
+                let kept_name = keeps_name.then(|| name.clone());
                 out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });
             }
         }

@@ -23,7 +23,7 @@ impl Compiler {
         function.check_argument_count(args.len())?;
         let has_period = matches!(function, Function::Shift | Function::CumulativeSum) && args.len() > 1;
         match has_period {
-            true => self.check_period(name, &args[1], args.get(2))?,
+            true => self.check_period(name, args)?,
             false => check_parameters(function, args)?,
         }
         self.has_nested_select |= has_period || function == Function::Total;

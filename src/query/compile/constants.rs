@@ -9,8 +9,10 @@ use tidemark_influxql::ast::{BinaryOp, Expr};
 
 use super::date_part::truncation_unit;
 use super::time_literal::{is_time_literal, time_literal};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::functions::table::Function;
+
+const DECADE: i64 = 3_653 * tidemark_influxql::duration::DAY;
 
 /// The context for evaluating time expressions: the value of `now()` and the zone for literals without an
 /// offset.
@@ -57,6 +59,10 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
             let left = fold_constants(&binary.left, time_context)?;
             let right = fold_constants(&binary.right, time_context)?;
             let zone = time_context.and_then(|time_context| time_context.zone);
+            // Grafana writes a time as the duration since 1970, which is far longer.
+            if let (Expr::Duration(..DECADE), Expr::Months(_)) = (&left, &right) {
+                bail!("{expr} has no fixed length; add each part to the time separately");
+            }
             if let (Some(_), BinaryOp::Add | BinaryOp::Subtract, Expr::Months(months)) =
                 (time_context, binary.op, &right)
                 && let Some(time) = as_time(&left, zone)?

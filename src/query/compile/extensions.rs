@@ -11,7 +11,7 @@ use super::walk::{
 };
 use super::{CompiledSelect, CompiledSource, Compiler, fail};
 use crate::error::{Result, bail};
-use crate::functions::table::Function;
+use crate::functions::table::{Class, Function};
 
 /// All values of an expression are computed for a whole chunk at once. These limits bound that memory.
 const BRANCHES_MAX: usize = 256;
@@ -222,6 +222,9 @@ impl CompiledSelect {
         match function {
             Function::Shift if !self.date_parts.is_empty() => false,
             Function::Shift | Function::Total => outermost_calls(input).all(|it| self.can_combine(it)),
+            _ if self.fill.is_carry() && is_nested && function.class() == Class::Transformation => {
+                outermost_calls(input).all(|it| self.can_combine(it))
+            }
             Mean | Median | Mode | Min | Max | First | Last => true,
             _ if self.fill.is_carry() => function == Function::TimeWeightedMean,
             Count | Sum | Spread | Stddev | Percentile if !is_nested => true,

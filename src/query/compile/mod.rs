@@ -31,7 +31,9 @@ use self::constants::{TimeContext, fold_constants};
 use self::dimensions::compile_dimensions;
 pub use self::extensions::has_newer_syntax;
 use self::extensions::{passes_zone_down, validate_cases};
-use self::walk::{as_name, calls_any, is_newer_value, references, result_operands, wildcards_in};
+use self::walk::{
+    as_name, calls_any, contains, has_period, is_newer_value, references, result_operands, wildcards_in,
+};
 use crate::error::{QueryError, Result};
 use crate::functions::table::{Class, Function};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -63,6 +65,8 @@ pub struct CompiledSelect {
     pub is_combined: bool,
     /// Whether the select list calls an extension, or there is a HAVING.
     pub is_extended: bool,
+    /// Whether a `shift` or a period reads an earlier time range.
+    pub has_period: bool,
     pub has_field_wildcard: bool,
     pub has_dimension_wildcard: bool,
     pub now: i64,
@@ -94,6 +98,15 @@ impl CompiledSelect {
     pub(crate) fn is_alias(&self, name: &str) -> bool {
         let mut aliased = self.statement.fields.iter().filter(|field| field.alias.as_deref() == Some(name));
         aliased.any(|field| references(&field.expr).iter().all(|var| var.name != name))
+    }
+
+    /// Returns whether WHERE reads the time other than for its bounds and date parts, here or in a subquery.
+    fn filters_by_time(&self) -> bool {
+        self.condition.as_deref().is_some_and(Expr::mentions_time)
+            || self
+                .sources
+                .iter()
+                .any(|it| matches!(it, CompiledSource::Subquery(it) if it.filters_by_time()))
     }
 
     pub(crate) fn has_wildcard(&self) -> bool {
@@ -292,6 +305,7 @@ impl Compiler {
                 || fields
                     .iter()
                     .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
+            has_period: statement.values().any(|it| contains(it, &has_period)),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
             // Copied field by field, because the sources can be large.
@@ -326,6 +340,14 @@ impl Compiler {
             now: self.now,
             sources,
         };
+        if compiled.has_period
+            && compiled.results().any(|it| calls_any(it, |it| it == Function::Shift))
+            && compiled.filters_by_time()
+        {
+            return fail(
+                "shift() moves only the time range; in WHERE, compare time itself, as in time > now() - 1h",
+            );
+        }
         if compiled.is_combined {
             compiled.check_combined_columns()?;
         }

@@ -41,12 +41,14 @@ impl Compiler {
     }
 
     /// Checks the arguments of `shift` or `cumulative_sum` after the first.
-    pub(super) fn check_period(&self, name: &str, length: &Expr, offset: Option<&Expr>) -> Result<()> {
+    pub(super) fn check_period(&self, name: &str, args: &[Expr]) -> Result<()> {
+        let (length, offset, window) =
+            (&args[1], args.get(2), self.interval.filter(|_| has_aggregate(&args[0])));
         if !matches!(length, Expr::Duration(1..) | Expr::Months(1..)) {
             bail!("second argument to {name} must be a positive length such as 1d or 1mo, got {length}");
         }
         let period = compile_interval(length, offset, TimeContext { now: self.now, zone: self.zone })?;
-        if period.zip(self.interval).is_some_and(|(period, window)| !period.is_multiple_of(window)) {
+        if period.zip(window).is_some_and(|(period, window)| !period.is_multiple_of(window)) {
             bail!("{length} in {name}() is not a whole number of GROUP BY time() windows");
         }
         Ok(())

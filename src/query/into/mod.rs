@@ -1,7 +1,9 @@
 //! `SELECT … INTO`: converts result rows to points and passes them to the caller's [`PointWriter`].
 
+mod copies;
 mod kept;
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, Value};
@@ -11,9 +13,10 @@ use super::error::{Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
-use super::select::{StatementContext, prepare};
+use super::select::{Annotations, StatementContext, prepare};
 use super::source::resolve_policy;
 use super::source::{DataSource, PolicyName};
+use copies::Collisions;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
@@ -59,6 +62,31 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     writer: &mut W,
     sink: &mut dyn ResultSink,
 ) -> Result<()> {
+    let mut parts = Box::pin(copies::split_sources(source, statement, context)).await?.into_iter();
+    let (mut part, mut written) = (Cow::Borrowed(statement), 0);
+    let annotations = loop {
+        if let Some(sources) = parts.next() {
+            part.to_mut().sources = sources;
+        }
+        let (count, annotations) = write_rows(source, &part, context, kept, writer).await?;
+        written += count;
+        if parts.len() == 0 {
+            break annotations;
+        }
+    };
+    let row = vec![Cell::Time(0), Cell::Integer(written)];
+    sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await?;
+    annotations.send_advice(sink).await
+}
+
+/// Returns the number of points written.
+async fn write_rows<D: DataSource, W: PointWriter>(
+    source: &D,
+    statement: &SelectStatement,
+    context: &StatementContext,
+    kept: Option<&KeptWindows>,
+    writer: &mut W,
+) -> Result<(i64, Annotations)> {
     let Some(target) = &statement.target else {
         bail!("invalid measurement");
     };
@@ -68,8 +96,11 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
     let mut charge = context.query.charge();
-    let mut written = 0i64;
+    let (mut written, mut collisions) = (0i64, Collisions::new(statement, &plan, context));
+    let alternatives = copies::alternatives(statement, &plan);
     while let Some(mut batch) = stream.next_boxed().await? {
+        collisions.iter_mut().try_for_each(|it| it.check(&batch, &context.query))?;
+        alternatives.iter().for_each(|pair| copies::choose_alternative(&mut batch.columns, *pair));
         let tag_columns = batch.columns.split_off(fields.len());
         let measurement = match &target.measurement.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),
@@ -117,9 +148,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
             writer.write(points).await?;
         }
     }
-    let row = vec![Cell::Time(0), Cell::Integer(written)];
-    sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await?;
-    annotations.send_advice(sink).await
+    Ok((written, annotations))
 }
 
 #[cfg(test)]
@@ -194,6 +223,36 @@ mod tests {
         ] {
             assert_eq!(written(&source, query, None), expected, "{query}");
         }
+    }
+
+    #[test]
+    fn tags_are_renamed_and_field_names_are_kept() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=b v=2 1\nm,host=b v=4 2\nn v=true 1");
+        for (query, expected) in [
+            ("* INTO k FROM m WHERE v < 4 GROUP BY *, host AS h", "k,dc=,h=b v=2 1|k,dc=x,h=a v=1 1"),
+            (
+                "v INTO k FROM m GROUP BY CASE host WHEN 'a' THEN 'z' ELSE host END AS host",
+                "k,host=b v=2 1|k,host=b v=4 2|k,host=z v=1 1",
+            ),
+            ("sum(*) AS *, last(*) AS * INTO k FROM /.*/", "k v=7 0|k v=Boolean(true) 0"),
+            (
+                "* INTO k FROM m, n WHERE host != 'b' GROUP BY *, host AS h",
+                "k,dc=x,h=a v=1 1|k,h= v=Boolean(true) 1",
+            ),
+        ] {
+            assert_eq!(written(&source, query, None), expected, "{query}");
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "would get the same tags")]
+    fn renaming_overwrites_no_point() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1");
+        written(&source, "v INTO k FROM m GROUP BY host AS h LIMIT 9", None);
     }
 
     #[test]

@@ -98,7 +98,7 @@ impl Planner<'_> {
         partial_interval: Option<Interval>,
     ) -> Result<Part> {
         let (call, mut dimensions) = (select.fields[0].clone(), plan.dimensions.clone());
-        if call.is_nested() {
+        if call.is_nested() || (select.fill.is_carry() && call.args[0].function().is_some()) {
             let (select, kind) = self.select.nested_part(&call);
             return Ok(Part {
                 kind,

@@ -60,6 +60,12 @@ impl BoundSelect {
     pub(super) fn nested_part(&self, call: &Typed) -> (Self, PartKind) {
         let (argument, windows) = (&call.args[0], self.windows);
         let mut inner = self.computing(vec![argument.clone()]);
+        // Transformations skip nulls, and the empty windows of a long period could exhaust the memory.
+        let skips_nulls = argument.function().is_some_and(|it| it != Function::Count)
+            && argument.args[0].calls().next().is_none();
+        if self.fill == Fill::Null && skips_nulls && call.function() != Some(Function::Shift) {
+            inner.fill = Fill::None;
+        }
         let Some(length) = call.period() else {
             // The subquery has one row for each window, which `last` passes on.
             let (mut call, column) = (call.clone(), InputColumn::new("", argument.kind, vec![(0, 0)]));
@@ -81,7 +87,7 @@ impl BoundSelect {
         let periods = Windows { interval: Some(length), ..windows };
         let first = inner.windows.start_of(windows.start);
         if windows.start > MIN_TIME {
-            inner.widen((windows.start, windows.end), (periods.start_of(first).min(first), windows.end));
+            inner.widen((windows.start, windows.end), (periods.period_at(first).0.min(first), windows.end));
         }
         (inner, PartKind::RunningTotal { periods, first })
     }

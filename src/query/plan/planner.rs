@@ -186,8 +186,12 @@ impl Planner<'_> {
     /// Returns a plan with the query's names, windows, direction and limits, but no sources or columns.
     pub(super) fn empty_plan(&self, dimensions: Vec<String>) -> Plan {
         let (select, RowLimits { limit, offset, slimit, soffset }) = (self.select, self.select.limits);
+        let numbers = select.computed_tags.iter().filter(|tag| tag.value.kind.is_number());
         Plan {
             operator: Operator::Select,
+            numeric_tags: numbers
+                .filter_map(|tag| Some((tag.name.clone(), tag.value.kind.field_type()?)))
+                .collect(),
             pushdown: None,
             inputs: Vec::new(),
             outer_dimension_count: dimensions.len(),

@@ -33,6 +33,8 @@ pub(crate) struct Plan {
     pub outer_dimension_count: usize,
     /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
     pub outermost_dimension_count: usize,
+    /// The computed tags that sort as numbers.
+    pub numeric_tags: Vec<(String, FieldType)>,
     pub sources: Vec<PlannedSource>,
     pub calls: Vec<CallPlan>,
     /// Indexes into `inputs` of the auxiliary columns, which accompany selected points or are returned

@@ -100,8 +100,8 @@ fn misused_extensions_are_found_without_a_schema() {
         ("mean(v)", "fill(carry) HAVING sum(v) > 1", "not supported with fill(carry)"),
         ("top(v, 2)", "HAVING rate(v) > 1", "top"),
         ("increase()", "", "cannot run: invalid number of arguments"),
-        ("difference(rate(v))", "", "cannot run"),
-        ("sum(CASE WHEN time > 1 THEN v END)", "", "error: time"),
+        ("difference(rate(v))", "", ""),
+        ("sum(v)", "HAVING time > 1", "error: time"),
         ("rate(v, 1)", "", "duration"),
         ("increase(v), v", "", "cannot run: mixing"),
         ("mean(v), date_part('dwo', time)", "", "date_part"),
@@ -214,7 +214,6 @@ fn unsupported_combinations_are_errors() {
         ("time_weighted_mean(v) FROM (SELECT v FROM m WHERE time < 50s), n", "end at the same time"),
         ("sum(m.v), sum(nn.w) FROM m, n", "cannot find nn.w"),
         ("sum(m.v), sum(n.w) FROM m, nn", "cannot find n.w"),
-        ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
         ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
     ] {
         let response = query_json(&source, &format!("SELECT {query}"));

@@ -5,6 +5,7 @@ mod advice;
 mod by_series;
 mod case_names;
 mod earlier_types;
+mod expressions;
 mod extensions;
 mod hll;
 mod horizon;

@@ -41,7 +41,7 @@ pub trait DataSource {
         true
     }
 
-    /// Returns whether all nodes send the carries of integer sums that wrap.
+    /// Returns whether all nodes send the carries of integer sums that wrap, as of feature level 5.
     fn has_exact_sums(&self) -> bool {
         true
     }

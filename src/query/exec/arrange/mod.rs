@@ -146,7 +146,7 @@ impl<'a> ArrangeStream<'a> {
         let Some(mut rows) = self.current.take() else { return Ok(()) };
         rows.skip(plan.offset).await;
         if let Some(mut key) = rows.first_key(&self.steps.series_order) {
-            sort_key::push_series(&mut key, &plan.dimensions, &series);
+            sort_key::push_series(&mut key, plan, &series);
             self.ranked.insert(key, rows);
         }
         Ok(())

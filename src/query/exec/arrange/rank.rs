@@ -102,7 +102,7 @@ impl<'a> RankStream<'a> {
             .keys
             .iter()
             .for_each(|(it, ascending)| sort_key::push_value(&mut key, value(it), *ascending));
-        sort_key::push_series(&mut key, &plan.dimensions, series);
+        sort_key::push_series(&mut key, plan, series);
         self.context.consume_cpu_budget(SERIES_NS + key.len() as u64).await?;
         Ok(key)
     }

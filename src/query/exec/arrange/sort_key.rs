@@ -1,7 +1,9 @@
 //! Encodes values as bytes that sort in the order of ORDER BY. No encoding is a prefix of another.
 
 use tidemark_engine::model::Value;
+use tidemark_engine::scan::filter::cast_value;
 
+use crate::plan::Plan;
 use crate::plan::operators::SortKey;
 use crate::rows::SeriesId;
 
@@ -15,11 +17,16 @@ pub(super) fn encode(out: &mut Vec<u8>, keys: &[SortKey], time: i64, value: impl
 
 /// Appends the name and the tags. Those of an outer query come first in `dimensions`, which must not affect
 /// the order.
-pub(super) fn push_series(out: &mut Vec<u8>, dimensions: &[String], series: &SeriesId) {
-    let mut tags = Vec::from_iter(dimensions.iter().zip(&series.tags));
+pub(super) fn push_series(out: &mut Vec<u8>, plan: &Plan, series: &SeriesId) {
+    let mut tags = Vec::from_iter(plan.dimensions.iter().zip(&series.tags));
     tags.sort_unstable();
     push_text(out, &series.name);
-    tags.into_iter().for_each(|(_, text)| push_text(out, text));
+    for (name, text) in tags {
+        if let Some((_, kind)) = plan.numeric_tags.iter().find(|tag| tag.0 == *name) {
+            push_value(out, cast_value(Value::String(text.clone()), *kind), true);
+        }
+        push_text(out, text);
+    }
 }
 
 pub(super) fn push_value(out: &mut Vec<u8>, value: Option<Value>, ascending: bool) {

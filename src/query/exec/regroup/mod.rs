@@ -11,7 +11,6 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_engine::scan::order_key;
-use tidemark_influxql::display::rfc3339;
 
 use self::partition::{Tags, partition};
 use super::calls::{CallState, join};
@@ -21,7 +20,7 @@ use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
 use super::select_stream::window_limit_error;
 use crate::context::{QueryContext, Reservation};
-use crate::error::{Result, bail};
+use crate::error::{QueryError, Result};
 use crate::functions::fill::fill_columns;
 use crate::functions::histogram::Histogram;
 use crate::functions::steps::{PASS_NS, STEP_ROWS};
@@ -141,7 +140,8 @@ impl<'a> RegroupStream<'a> {
             Vec::from_iter(inputs.iter().zip(&plan.inputs).map(|(column, it)| cast(column, it.kind)));
         // The source also returns the points that have only the fields of a computed tag.
         let fields = Vec::from_iter(inputs.iter().zip(&plan.inputs).filter(|it| it.1.kind.is_field()));
-        let has_field = |row: &usize| fields.is_empty() || fields.iter().any(|it| it.0.is_present(*row));
+        let keeps_all = fields.is_empty() || plan.subqueries().any(Plan::reads_subquery);
+        let has_field = |row: &usize| keeps_all || fields.iter().any(|it| it.0.is_present(*row));
         for (tags, rows) in partition(tags, (0..batch.times.len()).filter(has_field), context).await? {
             let is_new = !self.groups.contains_key(&tags);
             let group = self.groups.entry(tags).or_insert_with_key(|computed| {
@@ -162,8 +162,10 @@ impl<'a> RegroupStream<'a> {
             let times = rows.iter().map(|row| batch.times[*row]).collect();
             let columns = inputs.iter().map(|column| rows::take(column, &rows)).collect();
             let part = RowBatch::new(group.series.clone(), times, columns);
-            if regrouping.is_streamed && plan.calls.is_empty() {
-                group.check_distinct(&part.times)?;
+            // INTO cannot compare the rows of different turns.
+            let last_time = std::mem::replace(&mut group.last_time, part.times.last().copied());
+            if regrouping.is_streamed && plan.calls.is_empty() && last_time == Some(part.times[0]) {
+                return Err(QueryError::collision(part.times[0]));
             }
             self.collected_bytes += group.push(plan, part, context).await?;
             context
@@ -230,18 +232,6 @@ impl<'a> Group<'a> {
     fn fixed_bytes(&self) -> u64 {
         let names = self.series.tags.iter().chain([&self.series.name]).map(|it| size_of_val(it) + it.len());
         2 * (size_of::<Self>() + size_of_val(&*self.calls) + names.sum::<usize>()) as u64
-    }
-
-    /// Whoever copies points under other tags is about to drop the originals, so none may be overwritten.
-    fn check_distinct(&mut self, times: &[i64]) -> Result<()> {
-        match times.iter().find(|time| self.last_time.replace(**time) == Some(**time)) {
-            None => Ok(()),
-            Some(time) => bail!(
-                "INTO stopped, because two points at {} would get the same tags; add * to GROUP BY, or combine \
-                 them with a function",
-                rfc3339(*time)
-            ),
-        }
     }
 
     /// Returns the size of the rows that it has kept.
