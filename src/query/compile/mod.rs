@@ -344,9 +344,7 @@ impl Compiler {
             && compiled.results().any(|it| calls_any(it, |it| it == Function::Shift))
             && compiled.filters_by_time()
         {
-            return fail(
-                "shift() moves only the time range; in WHERE, compare time itself, as in time > now() - 1h",
-            );
+            return fail("shift() moves only the time range; write a bound such as time > now() - 1h");
         }
         if compiled.is_combined {
             compiled.check_combined_columns()?;
