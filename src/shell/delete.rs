@@ -4,6 +4,7 @@
 //! Only statements that were printed are run. The console's `deletion.ts` follows the same steps.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde_json::Value;
 use tidemark_influxql::display::rfc3339;
@@ -18,8 +19,12 @@ use super::session::{self, Session};
 /// More statements than this cannot be reviewed, and a delete by time range serves better.
 const POINTS_MAX: usize = 1000;
 
+/// A response without a warning has every write that is older than this.
+const REPLICA_LAG_MAX: Duration = Duration::from_secs(5);
+
 struct Plan {
     database: String,
+    is_replicated: bool,
     deletes: Vec<Delete>,
 }
 
@@ -36,9 +41,9 @@ pub(crate) fn run(session: &Session, argument: &str) -> session::Result {
     let (first, rest) = argument.split_once(char::is_whitespace).unwrap_or((argument, ""));
     let (expected, text) = match first.parse::<usize>() {
         Ok(count) => (Some(count), rest),
-        Err(_) if argument.is_empty() => (None, session.last_query.trim_start_matches("\\chart")),
         Err(_) => (None, argument),
     };
+    let text = if text.is_empty() { session.last_query.trim_start_matches("\\chart") } else { text };
     let refuse = |reason: &str| session.fail(&format!("nothing was deleted: {}", escape_controls(reason)));
     session.interrupt.clear();
     let plan = match Plan::new(session, text) {
@@ -60,13 +65,17 @@ pub(crate) fn run(session: &Session, argument: &str) -> session::Result {
             if editor::read_line("Type yes to delete: ")?.is_none_or(|answer| answer.trim() != "yes") {
                 return session.print_line("Nothing was deleted.");
             }
-            // A value may have been corrected, or a tag key added, while the prompt was open.
-            match Plan::new(session, text) {
-                Ok(current) if plan.deletes.iter().all(|delete| current.deletes.contains(delete)) => {}
-                Ok(_) => return refuse("the rows changed during the review; try again"),
-                Err(reason) => return refuse(&reason),
-            }
         }
+    }
+    // A value may have been corrected, or a tag key added, since the review or on another replica.
+    if plan.is_replicated {
+        session.print_line("Waiting for the replicas, to check the rows again.")?;
+        std::thread::sleep(REPLICA_LAG_MAX);
+    }
+    match Plan::new(session, text) {
+        Ok(current) if plan.deletes.iter().all(|delete| current.deletes.contains(delete)) => {}
+        Ok(_) => return refuse("the rows changed during the review; try again"),
+        Err(reason) => return refuse(&reason),
     }
     plan.execute(session)
 }
@@ -76,11 +85,11 @@ impl Plan {
         let parsed = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
         let query = PointQuery::new(&parsed.statements)?;
         let database = query.database.unwrap_or_else(|| session.settings.database.clone());
-        let policy = query.retention_policy.unwrap_or_else(|| session.settings.retention_policy.clone());
+        let inherited =
+            (database == session.settings.database).then(|| session.settings.retention_policy.clone());
+        let policy = query.retention_policy.or(inherited).unwrap_or_default();
         let mut scope = Scope { connection: &session.connection, database: &database, policy };
-        if scope.policy.is_empty() {
-            scope.policy = scope.default_policy()?;
-        }
+        let is_replicated = scope.resolve_policy()?;
         let from = format!("{}.{}", quote_ident(&scope.policy), quote_ident(&query.measurement));
         let selected = rows(&scope.query(text, POINTS_MAX)?).count();
         let found = scope.query(&query.text, POINTS_MAX)?;
@@ -89,7 +98,7 @@ impl Plan {
         }
         let keys = scope.tag_keys(&from, &found)?;
         let deletes = rows(&found).map(|(series, row)| Delete::new(&from, &keys, series, row));
-        Ok(Self { deletes: deletes.collect::<Result<_, _>>()?, database })
+        Ok(Self { deletes: deletes.collect::<Result<_, _>>()?, database, is_replicated })
     }
 
     fn print(&self, session: &Session) -> session::Result {
@@ -204,17 +213,23 @@ impl Scope<'_> {
         Ok(keys)
     }
 
-    fn default_policy(&self) -> Result<String, String> {
+    /// Replaces an empty policy with the default one, and returns whether the policy has several replicas.
+    fn resolve_policy(&mut self) -> Result<bool, String> {
         let policies = self.query("SHOW RETENTION POLICIES", usize::MAX)?;
-        let default = rows(&policies).find(|(series, row)| {
-            series
-                .columns
-                .iter()
-                .zip(*row)
-                .any(|(name, value)| name == "default" && *value == Value::Bool(true))
-        });
-        let name = default.and_then(|(_, row)| row.first()).map(value_to_string);
-        name.ok_or_else(|| format!("database {} has no default retention policy", self.database))
+        for (series, row) in rows(&policies) {
+            let cell = |name| {
+                let at = series.columns.iter().position(|column| column == name);
+                at.and_then(|at| row.get(at)).map(value_to_string).unwrap_or_default()
+            };
+            if cell("name") == self.policy || (self.policy.is_empty() && cell("default") == "true") {
+                self.policy = cell("name");
+                return Ok(cell("replicaN") != "1");
+            }
+        }
+        Err(match self.policy.as_str() {
+            "" => format!("database {} has no default retention policy", self.database),
+            name => format!("retention policy not found: {name}"),
+        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The shell's `\delete` removes exactly the rows of a query, or nothing.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 use super::shell::{ShellOutput, shell};
 use crate::support::Node;
@@ -135,4 +136,19 @@ fn the_prompt_deletes_only_confirmed_and_unchanged_points() {
         terminal.read_until(outcome);
         assert_eq!(values(&node, "m"), left);
     }
+}
+
+#[test]
+fn write_that_reaches_the_replica_late_stops_the_delete() {
+    let node = node_with("m,host=a v=900 1");
+    node.client().query("", "ALTER RETENTION POLICY autogen ON d REPLICATION 2");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+    command.args(["-host", &format!("http://{}", node.client().address), "-database", "d"]);
+    command.args(["-execute", "\\delete 1 SELECT v FROM m WHERE v > 100"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("failed to start the shell");
+    let mut lines = BufReader::new(child.stdout.take().expect("no output")).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.starts_with("Waiting for the replicas")));
+    write(&node, "db=d", "m,host=a,disk=b v=1 1");
+    assert_eq!(child.wait().expect("failed to wait for the shell").code(), Some(1));
+    assert_eq!(values(&node, "m"), [1, 900]);
 }

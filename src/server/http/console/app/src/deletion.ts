@@ -7,11 +7,13 @@ import { query, quoteIdent, quoteString } from './api'
 import { askConfirmation } from './dialog'
 import { formatTimestamp, knownZone } from './format'
 import type { QueryRun } from './pages/explore'
-import { clearSchemaCache, policies } from './schema'
+import { clearSchemaCache } from './schema'
 import { showToast } from './session'
 
 /** More statements than this cannot be reviewed, and a delete by time range serves better. */
 const POINTS_MAX = 1000
+/** A response without a warning has every write that is older than this. */
+const REPLICA_LAG_MAX_MS = 5000
 const SECOND_NS = 1_000_000_000n
 
 /** `line` is the statement followed by the time and the selected columns of the point, for the review. */
@@ -50,16 +52,21 @@ async function review(run: QueryRun) {
   if ('refusal' in source) throw new Error(source.refusal)
   if (result.rows > POINTS_MAX)
     throw new Error(`the query has more than ${POINTS_MAX} rows; narrow its WHERE clause`)
-  const [db, rp] = [source.db ?? run.db, source.rp ?? run.rp]
+  const db = source.db ?? run.db
+  const { rp, isReplicated } = await resolvePolicy(db, source.rp ?? (db === run.db ? run.rp : ''))
   const zone = knownZone(run.parsed.timeZone)
   const deletes = await plan(source, db, rp, zone)
-  const current = await read(run.expanded.text, { db: run.db, rp: run.rp, params, times: 'rfc3339' })
+  const current = await read(run.expanded.text, { db, rp, params, times: 'rfc3339' })
   if (deletes.length !== result.rows || contents(current) !== contents(result))
     throw new Error('the rows have changed; run the query again')
   const title = `Delete ${points(deletes.length)} from ${db}?`
   const note = 'All fields of these points are deleted, including those that are not shown.'
   if (!(await askConfirmation(title, deletes.map(({ line }) => line).join('\n'), { note }))) return null
-  // A value may have been corrected, or a tag key added, while the dialog was open.
+  // A value may have been corrected, or a tag key added, since the review or on another replica.
+  if (isReplicated) {
+    showToast('Waiting for the replicas, to check the rows again')
+    await new Promise(resolve => setTimeout(resolve, REPLICA_LAG_MAX_MS))
+  }
   const lines = new Set((await plan(source, db, rp, zone)).map(({ line }) => line))
   if (!deletes.every(({ line }) => lines.has(line)))
     throw new Error('the rows changed during the review; run the query again')
@@ -81,9 +88,15 @@ async function read(q: string, options: QueryOptions) {
   return result
 }
 
-async function plan(source: PointQuery, db: string, policy: string, zone?: string): Promise<Delete[]> {
-  const rp = policy || (await policies(db)).find(({ isDefault }) => isDefault)?.name
-  if (!rp) throw new Error(`database ${db} has no default retention policy`)
+/** An empty name selects the default policy. */
+async function resolvePolicy(db: string, name: string) {
+  const [{ columns, values }] = (await read('SHOW RETENTION POLICIES', { db })).series
+  const policy = values.find(row => (name ? row[0] === name : row[columns.indexOf('default')] === true))
+  if (!policy) throw new Error(`database ${db} has no ${name || 'default'} retention policy`)
+  return { rp: String(policy[0]), isReplicated: Number(policy[columns.indexOf('replicaN')]) !== 1 }
+}
+
+async function plan(source: PointQuery, db: string, rp: string, zone?: string): Promise<Delete[]> {
   const from = `${quoteIdent(rp)}.${quoteIdent(source.measurement)}`
   const { series } = await read(source.text, { db, rp, times: 'ns' })
   const keys = await tagKeys(db, from, series)

@@ -12,6 +12,7 @@ before(async () => {
   page = await openPage({ timezoneId: 'America/New_York' })
   await server.query('CREATE DATABASE d; CREATE DATABASE e WITH NAME x; CREATE DATABASE empty')
   await server.query('CREATE RETENTION POLICY p ON e DURATION INF REPLICATION 1')
+  await server.query('CREATE RETENTION POLICY p ON d DURATION INF REPLICATION 1')
   const [january, february] = ['2024-01-15T00:00Z', '2024-02-15T01:00Z'].map(Date.parse)
   await write('d', `kwh,site=a v=30,s="x" ${january}\nkwh,site=b v=-10 ${february}`, '&precision=ms')
 })
@@ -67,7 +68,7 @@ m,host=it's\ "é"\n;--,a"b=x\\y,__proto__=z v=902 -1
 m,constructor=c v=3 1`
   await write('e', lines)
   await write('e', 'm,host=a,other=tag v=900 5\nm,host=a v=900 1700000000000000001', '&rp=p')
-  await open("SELECT v FROM e..m WHERE v >= 900 AND time < $to tz('Asia/Tokyo')", 'db=d&view=table')
+  await open("SELECT v FROM e..m WHERE v >= 900 AND time < $to tz('Asia/Tokyo')", 'db=d&rp=p&view=table')
   await click('Delete rows')
   assert.match(await page.getByRole('dialog').innerText(), /3 points from e[^]*All fields[^]*:20\.000000001/)
   assert.deepEqual(await accessibilityProblems(page), [])
