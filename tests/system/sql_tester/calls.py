@@ -1,5 +1,6 @@
 """Generates the function calls of a query whose source, grouping and fill are already chosen."""
 
+import re
 from random import Random
 
 from .influxql import render
@@ -34,7 +35,8 @@ def counter_functions(query: Query) -> list[str]:
     """Returns the counter functions that a query accepts."""
     if query.parts or query.transformation or any("date_part" in term.influxql for term in query.where):
         return []
-    if query.computed or (query.subquery and "date_part" in render(query.subquery)):
+    # A subquery may not apply any function to `time`.
+    if query.computed or (query.subquery and re.search(r", time\)|\(time ", render(query.subquery))):
         return []
     # Date parts that were chosen earlier could divide the windows of a subquery.
     has_parts = query.schedule or any("date_part" in call.argument.influxql for call in query.calls)

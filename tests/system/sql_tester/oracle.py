@@ -42,10 +42,9 @@ CREATE MACRO add_months(t, n, z) AS
 CREATE MACRO hour_start(t, z) AS list_max(list_filter(
     list_transform([t - t % 900000000000], lambda q: range(q, q - 7200000000000, -900000000000))[1],
     lambda q: minute(wall(q, z)) = 0 OR hour(wall(q, z)) != hour(wall(q - 1000, z))));
-CREATE MACRO parse_number(s) AS TRY_CAST(regexp_extract(trim(s), '^[-+0-9.e]+$') AS DOUBLE);
-CREATE MACRO parse_boolean(s) AS CASE
-    WHEN lower(s) IN ('true', 't') THEN true WHEN lower(s) IN ('false', 'f') THEN false
-    ELSE parse_number(s) != 0 END;
+CREATE MACRO parse_number(s) AS TRY_CAST(
+    regexp_replace(regexp_replace(regexp_extract(lower(trim(s)), '^([-+0-9.e]+|t|true|f|false)$'),
+        '^t.*', '1'), '^f.*', '0') AS DOUBLE);
 CREATE MACRO format_float(x) AS regexp_replace((x::DOUBLE + 0)::VARCHAR, '[.]0$', '');
 """
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
 from .inheritance import over_range, widened
-from .model import ALL_TIME, NUMBERS, Derived, Expr, Query, Range, Window
+from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
 
 
@@ -45,13 +45,23 @@ class Results:
         if len(parts) > 1:
             missing = query.fill if query.fill in NUMBERS else "NULL"
             values = [f"coalesce(max(a{n}), {missing}) a{n}" for n in calls]
-            values += [f"max(d{n}) d{n}" for n in joined]
+            values += [f"{self.filled(query, n)} d{n}" for n in joined]
             rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
-            sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY ALL"
+            sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
         for n in sorted(derived.keys() - joined.keys()):
             total = f"sum(({derived[n].value.sql})::DOUBLE) OVER (PARTITION BY series, t)"
             sql = f"SELECT *, {total} d{n} FROM ({sql})"
         return sql
+
+    def filled(self, query: Query, number: int) -> str:
+        """As in InfluxDB, a constant fill also replaces the result that a function lacks in a row."""
+        value, derived = f"max(d{number})", query.derived[number]
+        if query.fill not in NUMBERS or derived.function == "time_of":
+            return value
+        if derived.function == "shift" and derived.length:
+            paired = f"list_contains('{list(self.pairs(query, derived.length))}'::BIGINT[], t)"
+            return f"CASE WHEN {paired} THEN coalesce({value}, {query.fill}) END"
+        return f"coalesce({value}, {query.fill})"
 
     def values(self, query: Query, value: Expr, name: str = "v") -> str:
         return f"SELECT {query.keys}, t, {value.sql} AS {name} FROM ({self.sql(query, [value])})"
@@ -78,25 +88,37 @@ class Results:
             return start and shifted_bound(start, length, query.zone), end
 
         rows = self.values(over_range(self.oracle, query, move(query.read_range), move), value)
-        start, end = query.read_range
+        pairs = self.pairs(query, length)
+        if not query.window:
+            return f"SELECT {query.keys}, {query.read_range[0]}::BIGINT t, v FROM ({rows})"
+        table = f"SELECT unnest('{[*pairs.values()]}'::BIGINT[]) t, unnest('{[*pairs]}'::BIGINT[]) later"
+        return f"SELECT {query.keys}, later AS t, v FROM ({rows}) JOIN ({table}) USING (t)"
+
+    def pairs(self, query: Query, length: Window) -> dict[int, int]:
+        """Maps the start of each window that has a counterpart to the start of that counterpart."""
         if not (window := query.window):
-            return f"SELECT {query.keys}, {start}::BIGINT t, v FROM ({rows})"
+            return {}
         starts = self.oracle.window_starts(window, query.zone)
+        start, end = query.read_range
+        if any(inner.window for inner in query.levels[1:]):
+            # The windows of a subquery can start long before the range.
+            start = max(starts[0], start - (100 if 0 < window.hours <= 24 else 2000) * DAY)
         first, last = (self.oracle.window_index(window, query.zone, time) for time in (start, end - 1))
-        later = starts[first : last + 1]
         if window.months:
-            earlier = [starts[n - length.months // window.months] for n in range(first, last + 1)]
-        else:
-            earlier = [counterpart(time, length, query.zone) or -1 for time in later]
-        pairs = f"SELECT unnest('{earlier}'::BIGINT[]) t, unnest('{later}'::BIGINT[]) later"
-        return f"SELECT {query.keys}, later AS t, v FROM ({rows}) JOIN ({pairs}) USING (t)"
+            count = length.months // window.months
+            return {starts[n]: starts[n - count] for n in range(max(first, count), last + 1)}
+        pairs = {time: counterpart(time, length, query.zone) for time in starts[first : last + 1]}
+        return {
+            time: earlier for time, earlier in pairs.items()
+            if earlier and self.oracle.window_start(window, query.zone, earlier) == earlier
+        }
 
     def running_total(self, query: Query, value: Expr, period: Window) -> str:
         start, end = query.read_range
         if query.window:
             start = self.oracle.window_start(query.window, query.zone, start)
         first = start and self.oracle.window_start(period, query.zone, start)
-        rows = self.values(over_range(self.oracle, replace(query, descending=False), (first, end)), value)
+        rows = self.values(over_range(self.oracle, query, (first, end)), value)
         return f"""
             SELECT {query.keys}, t, sum(v) OVER (PARTITION BY {query.keys}, lo ORDER BY t) AS v
             FROM (FROM ({rows}) WHERE v IS NOT NULL)

@@ -22,7 +22,7 @@ def cast(value: Expr, kind: Kind) -> Expr:
         "float": number,
         "integer": f"TRY_CAST(trunc({number}) AS BIGINT)",
         "string": "format_float({0})" if value.kind == "float" else "({0})::VARCHAR",
-        "boolean": "parse_boolean({0})" if value.kind == "string" else f"({number} != 0)",
+        "boolean": f"({number} != 0)",
     }[kind]
     return combine(f"CAST({{}} AS {kind})", [value], kind, sql)
 

@@ -15,7 +15,8 @@ from .scalars import cast
 
 def source(oracle: Oracle, query: Query, now: int) -> str:
     """Returns the points that satisfy WHERE, apart from its time range and schedule."""
-    terms = conjunction(query.where)
+    # In WHERE, a name that was never stored is an empty tag.
+    terms = conjunction(query.where).replace("format_float(never)", "''")
     tags = "".join(f", coalesce({cast(key, 'string').sql}, '') AS {n}" for n, key in query.computed.items())
     if query.subquery:
         return f"SELECT *{tags} FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
@@ -69,7 +70,7 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
     # As in InfluxDB, ORDER BY time DESC also reverses the series.
-    reverse = " DESC NULLS FIRST" if query.descending else ""
+    reverse = " DESC" if query.descending else ""
     # DuckDB sorts nulls last in both directions.
     keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
     row_order = ", ".join([*keys, f"t{reverse}", *parts])
