@@ -76,7 +76,7 @@ class Derivations:
         query, random = self.query, self.scalars.random
         names = [] if ranking else ["total"] * 2
         if not query.parts:
-            names += ["shift"] * 3 + ["time_of"] * 2
+            names += ["shift"] * 3 + ([] if query.fill == "carry" else ["time_of"] * 2)
             names += ["cumulative_sum", "transformation"] * 3 if query.window else []
         name = random.choice(names)
         if name == "time_of":

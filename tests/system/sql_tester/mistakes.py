@@ -55,6 +55,8 @@ def function_mistakes(query: Query) -> Iterator[Mistake]:
         yield "SELECT", "cumulative_sum(max(f), 90m)", "whole number"
     if query.computed:
         yield "SELECT", "increase(c)", "subquery"
+    if query.fill == "carry":
+        yield "SELECT", "time_of(last(f))", "not supported with fill(carry)"
     if query.derived:
         yield "SELECT", "time_of(mean(f))", "time_of"
 

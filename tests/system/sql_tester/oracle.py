@@ -29,18 +29,22 @@ NOW = "$now"
 SETUP = """
 SET threads = 1;
 SET TimeZone = 'UTC';
+CREATE MACRO modulo(t, n) AS (t % n + n) % n;
 CREATE MACRO wall(t, z) AS timezone(z, make_timestamptz(t // 1000));
+CREATE MACRO round_down(t, n) AS t - modulo(t, n);
 CREATE MACRO utc_offset(t, z) AS epoch_ns(wall(t, z)) - t;
 CREATE MACRO candidate(clock, z, shift) AS epoch_ns(clock) - utc_offset(epoch_ns(clock + to_days(shift)), z);
 CREATE MACRO instant(clock, z) AS CASE
     WHEN wall(candidate(clock, z, -2), z) != clock AND wall(candidate(clock, z, 2), z) = clock
     THEN candidate(clock, z, 2) ELSE candidate(clock, z, -2) END;
-CREATE MACRO unit_start(unit, t, z) AS
-    list_transform([date_trunc(unit, wall(t, z))::TIMESTAMP], lambda clock: instant(clock, z))[1];
+CREATE MACRO unit_start(unit, t, z) AS list_transform(
+    [date_trunc(unit, wall(round_down(t, 1000), z))::TIMESTAMP], lambda clock: instant(clock, z))[1];
 CREATE MACRO add_months(t, n, z) AS
-    list_transform([wall(t, z) + to_months(n)], lambda clock: instant(clock, z))[1] + t % 1000;
+    list_transform([wall(round_down(t, 1000), z) + to_months(n)], lambda clock: instant(clock, z))[1]
+    + modulo(t, 1000);
 CREATE MACRO hour_start(t, z) AS list_max(list_filter(
-    list_transform([t - t % 900000000000], lambda q: range(q, q - 7200000000000, -900000000000))[1],
+    list_transform([round_down(t, 900000000000)],
+        lambda q: range(q, q - 7200000000000, -900000000000))[1],
     lambda q: minute(wall(q, z)) = 0 OR hour(wall(q, z)) != hour(wall(q - 1000, z))));
 CREATE MACRO parse_number(s) AS TRY_CAST(
     regexp_replace(regexp_replace(regexp_extract(lower(trim(s)), '^([-+0-9.e]+|t|true|f|false)$'),

@@ -24,6 +24,14 @@ def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
 
 
+def filled(query: Query, value: str) -> str:
+    """A constant or previous fill also replaces a function's nulls in the rows that others create."""
+    if query.fill == "previous":
+        direction = "DESC" if query.descending else "ASC"
+        return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {query.keys} ORDER BY t {direction})"
+    return f"coalesce({value}, {query.fill})" if query.fill in NUMBERS else value
+
+
 @dataclass
 class Results:
     oracle: Oracle
@@ -43,25 +51,14 @@ class Results:
         parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
         sql = parts[0]
         if len(parts) > 1:
-            missing = query.fill if query.fill in NUMBERS else "NULL"
-            values = [f"coalesce(max(a{n}), {missing}) a{n}" for n in calls]
-            values += [f"{self.filled(query, n)} d{n}" for n in joined]
+            columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
+            values = [f"{filled(query, f'max({column})')} {column}" for column in columns]
             rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
             sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
         for n in sorted(derived.keys() - joined.keys()):
             total = f"sum(({derived[n].value.sql})::DOUBLE) OVER (PARTITION BY series, t)"
             sql = f"SELECT *, {total} d{n} FROM ({sql})"
         return sql
-
-    def filled(self, query: Query, number: int) -> str:
-        """As in InfluxDB, a constant fill also replaces the result that a function lacks in a row."""
-        value, derived = f"max(d{number})", query.derived[number]
-        if query.fill not in NUMBERS or derived.function == "time_of":
-            return value
-        if derived.function == "shift" and derived.length:
-            paired = f"list_contains('{list(self.pairs(query, derived.length))}'::BIGINT[], t)"
-            return f"CASE WHEN {paired} THEN coalesce({value}, {query.fill}) END"
-        return f"coalesce({value}, {query.fill})"
 
     def values(self, query: Query, value: Expr, name: str = "v") -> str:
         return f"SELECT {query.keys}, t, {value.sql} AS {name} FROM ({self.sql(query, [value])})"
@@ -88,16 +85,14 @@ class Results:
             return start and shifted_bound(start, length, query.zone), end
 
         rows = self.values(over_range(self.oracle, query, move(query.read_range), move), value)
-        pairs = self.pairs(query, length)
         if not query.window:
             return f"SELECT {query.keys}, {query.read_range[0]}::BIGINT t, v FROM ({rows})"
+        pairs = self.pairs(query, query.window, length)
         table = f"SELECT unnest('{[*pairs.values()]}'::BIGINT[]) t, unnest('{[*pairs]}'::BIGINT[]) later"
         return f"SELECT {query.keys}, later AS t, v FROM ({rows}) JOIN ({table}) USING (t)"
 
-    def pairs(self, query: Query, length: Window) -> dict[int, int]:
+    def pairs(self, query: Query, window: Window, length: Window) -> dict[int, int]:
         """Maps the start of each window that has a counterpart to the start of that counterpart."""
-        if not (window := query.window):
-            return {}
         starts = self.oracle.window_starts(window, query.zone)
         start, end = query.read_range
         if any(inner.window for inner in query.levels[1:]):
@@ -108,10 +103,7 @@ class Results:
             count = length.months // window.months
             return {starts[n]: starts[n - count] for n in range(max(first, count), last + 1)}
         pairs = {time: counterpart(time, length, query.zone) for time in starts[first : last + 1]}
-        return {
-            time: earlier for time, earlier in pairs.items()
-            if earlier and self.oracle.window_start(window, query.zone, earlier) == earlier
-        }
+        return {time: earlier for time, earlier in pairs.items() if earlier}
 
     def running_total(self, query: Query, value: Expr, period: Window) -> str:
         start, end = query.read_range

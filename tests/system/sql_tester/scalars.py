@@ -29,8 +29,8 @@ def cast(value: Expr, kind: Kind) -> Expr:
 
 def truncate(value: Expr, unit: str, zone: str) -> Expr:
     sql = {
-        "second": f"({value.sql} // {clock.SECOND} * {clock.SECOND})",
-        "minute": f"({value.sql} // {60 * clock.SECOND} * {60 * clock.SECOND})",
+        "second": f"round_down({value.sql}, {clock.SECOND})",
+        "minute": f"round_down({value.sql}, {60 * clock.SECOND})",
         "hour": f"hour_start({value.sql}, '{zone}')",
     }.get(unit, f"unit_start('{unit}', {value.sql}, '{zone}')")
     return replace(value, influxql=f"date_trunc('{unit}', {value.influxql})", sql=sql)
