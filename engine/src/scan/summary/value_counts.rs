@@ -14,6 +14,8 @@ const BATCH_VALUES: usize = 1024;
 const COUNTED_MAX: usize = 2048;
 /// The number of values from which to judge whether counting pays.
 const SAMPLE_VALUES: usize = 48;
+/// 2^64 divided by the golden ratio.
+const HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A multiset of [`order_key`]s. A key may appear several times in either list.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -58,7 +60,7 @@ impl ValueCounts {
         // Collisions can only hide a repeat.
         let mut recent = [order_key::NAN; 128];
         let is_repeat = |key: &&u64| {
-            let slot = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 57;
+            let slot = key.wrapping_mul(HASH_FACTOR) >> 57;
             std::mem::replace(&mut recent[slot as usize], **key) == **key
         };
         let is_repetitive = sample.iter().filter(is_repeat).count() >= SAMPLE_VALUES / 16;
@@ -82,7 +84,32 @@ impl ValueCounts {
         true
     }
 
+    /// Counts the first key that falls into each slot of a small table, which is several times faster than a
+    /// map. The few values of a histogram nearly all find one.
+    fn count_in_slots(&mut self) {
+        let (mut slots, singles, mut left) = ([(0u64, 0u64); 256], self.singles.as_mut_slice(), 0);
+        for at in 0..singles.len() {
+            let key = singles[at];
+            // Round floats differ only in their high bits.
+            let slot = &mut slots[((key ^ key >> 32).wrapping_mul(HASH_FACTOR) >> 56) as usize];
+            if slot.0 == key {
+                slot.1 += 1;
+            } else if slot.1 == 0 {
+                *slot = (key, 1);
+            } else {
+                singles[left] = key;
+                left += 1;
+            }
+        }
+        self.singles.truncate(left);
+        self.counted.extend(slots.into_iter().filter(|(_, count)| *count > 0));
+    }
+
     fn count_in_map(&mut self) {
+        // With many values, collisions would make the slots slower.
+        if self.singles.len() >= BATCH_VALUES && (1..=128).contains(&self.counted.len()) {
+            self.count_in_slots();
+        }
         let mut counts: HashMap<u64, u64> = HashMap::with_capacity(self.entries().min(COUNTED_MAX));
         self.singles.drain(..).for_each(|key| *counts.entry(key).or_default() += 1);
         self.counted.drain(..).for_each(|(key, count)| *counts.entry(key).or_default() += count);
