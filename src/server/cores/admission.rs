@@ -133,7 +133,7 @@ impl Cores {
     }
 
     /// Returns whether this node holds the metadata lease, or needs none.
-    pub fn has_lease(&self) -> bool {
+    pub(crate) fn has_lease(&self) -> bool {
         self.runtime().monotonic_ns() < self.admission().lease_expiry_ns.get(0)
     }
 

@@ -74,8 +74,8 @@ fn refuses_writes(run: &Run, node: usize) -> bool {
 fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[usize]) -> bool {
     let meta = client.running.node.cores().view().current();
     // One of two nodes cannot tell whose link has failed. Nor can their only voter while a third node leaves.
-    let staying = meta.nodes.iter().filter(|node| !meta.topology.is_decommissioning(node.id)).count();
-    let is_only_voter = staying == 2 && client.running.node.cores().has_lease();
+    let (voters, leader) = client.running.node.voters_and_leader();
+    let is_only_voter = voters == 1 && leader.is_some() && leader == run.audit.borrow().id_of(client.node);
     let may_blame_peer = (meta.nodes.len() == 2 || is_only_voter)
         && nodes == [client.node]
         && !refuses_writes(run, client.node);
