@@ -56,7 +56,8 @@ impl Shift {
         }
         // Unless the day is missing, a clock change has only moved the start of one of the two windows.
         let middle = start.midpoint(self.windows.bounds(start).1);
-        let inside = self.counterpart(middle, 1).filter(|_| error < DAY.unsigned_abs() / 2)?;
+        let is_local = self.length.every % DAY == 0;
+        let inside = self.counterpart(middle, 1).filter(|_| is_local && error < DAY.unsigned_abs() / 2)?;
         Some(self.windows.start_of(inside))
     }
 }
