@@ -78,6 +78,9 @@ impl Scope<'_> {
         if role == Role::Where {
             return self.bind_in_where(reference, kind).await.map(Typed::column);
         }
+        if cast.is_none() {
+            self.check_copied(name)?;
+        }
         // The type of an earlier range must not hide the current values.
         if cast.is_none()
             && self.levels().any(|it| it.select.has_period)

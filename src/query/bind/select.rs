@@ -62,6 +62,9 @@ fn bind_level<'a>(
                 }
             }
         }
+        if select.is_copy {
+            scope.check_copy_target()?;
+        }
         let fields = scope.expand_wildcards().await?;
         scope.detect_join(&fields).await?;
         scope.bind_where().await?;

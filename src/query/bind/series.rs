@@ -2,7 +2,7 @@
 
 use super::expr::{Position, exact_type};
 use super::names::Role;
-use super::scope::{Scope, contains};
+use super::scope::{Scope, Source, contains};
 use super::tree::{ComputedTag, SeriesKey, Typed};
 use super::types::Type;
 use crate::compile::columns::field_name;
@@ -37,6 +37,33 @@ impl Scope<'_> {
         self.dimensions.extend(written.iter().map(field_name));
         self.dimensions.sort();
         self.dimensions.dedup();
+        Ok(())
+    }
+
+    /// Fails if a copy under computed tags would read a field in one of several types.
+    pub(super) fn check_copied(&self, name: &str) -> Result<()> {
+        if self.levels().any(|it| it.select.is_copy)
+            && let [first, second, ..] =
+                Vec::from_iter(self.types(name, None).filter(Type::is_field).iter())[..]
+        {
+            bail!(
+                "INTO stopped, because {name} has the types {} and {}; copy their time ranges separately, or \
+                 choose one with a cast",
+                first.name(),
+                second.name()
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails if a copy would let the points of one measurement overwrite those of another.
+    pub(super) fn check_copy_target(&self) -> Result<()> {
+        let relations = Vec::from_iter(self.sources.iter().map(Source::relation));
+        let mut names = relations.iter().flat_map(|it| it.measurements()).map(|it| &it.schema.measurement);
+        if !self.select.keeps_measurements() && names.next().is_some_and(|first| names.any(|it| it != first))
+        {
+            bail!("the points of several measurements could overwrite each other; use :MEASUREMENT in INTO");
+        }
         Ok(())
     }
 

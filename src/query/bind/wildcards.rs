@@ -22,13 +22,15 @@ impl<'a> Scope<'a> {
         let (field_types, mut tags) = self.fields_and_tags().await?;
         tags.retain(|tag| !self.is_renamed(tag));
         let mut candidates = Vec::with_capacity(field_types.len());
-        // A copy must not lose the values that a field has in another type.
-        let is_copy = self.is_copy();
+        // A downsampled field must not lose the values that it has in another type.
+        let writes_names = select.statement.target.is_some()
+            && select.statement.fields.iter().any(Field::keeps_names)
+            && !select.reads_earlier_points;
         for (name, kind) in field_types {
-            let types = if is_copy { self.types(&name, None).distinct_fields() } else { Vec::new() };
+            let types = if writes_names { self.types(&name, None).distinct_fields() } else { Vec::new() };
             candidates.push((name.clone(), kind));
             candidates.extend(types.into_iter().skip(1).map(|kind| (name.clone(), kind)));
-            self.consume(if is_copy { self.sources.len() } else { 0 }).await?;
+            self.consume(if writes_names { self.sources.len() } else { 0 }).await?;
         }
         if !candidates.is_empty() && !select.has_dimension_wildcard {
             let is_computed =
@@ -55,11 +57,6 @@ impl<'a> Scope<'a> {
             unnamed = Some(Box::pin(self.expand_field(field, &open, &mut fields)).await?);
         }
         Ok(Cow::Owned(fields))
-    }
-
-    fn is_copy(&self) -> bool {
-        let statement = &self.select.statement;
-        statement.target.is_some() && statement.has_series_clauses() && !self.select.reads_earlier_points
     }
 
     /// Returns the candidates for `AS *`.
@@ -115,7 +112,7 @@ impl<'a> Scope<'a> {
             bail!("unable to use tag wildcard in {}()", function.name());
         }
         let (role, prefix) = (function.map_or(Role::Selected, Role::Argument), field_name(field));
-        let (mut remaining, is_copied) = (Vec::new(), function.is_none() && self.is_copy());
+        let mut remaining = Vec::new();
         for candidate @ (name, kind) in candidates {
             remaining.extend(field.keeps_names().then(|| candidate.clone()));
             if !is_match(name) {
@@ -143,8 +140,8 @@ impl<'a> Scope<'a> {
             };
             if role.accepts(kind) && !is_excluded {
                 let expr = with_innermost(field.expr.clone(), var);
-                let keeps_name = remaining.pop().is_some() || (is_copied && kind.is_field());
-                let kept_name = keeps_name.then(|| name.clone());
+                self.check_copied(name)?;
+                let kept_name = remaining.pop().map(|(name, _)| name);
                 out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });
             }
         }

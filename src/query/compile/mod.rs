@@ -67,6 +67,8 @@ pub struct CompiledSelect {
     pub is_extended: bool,
     /// Whether a `shift` or a period reads an earlier time range.
     pub has_period: bool,
+    /// Whether INTO copies points under computed tags. It must then fail rather than lose any value.
+    pub is_copy: bool,
     pub has_field_wildcard: bool,
     pub has_dimension_wildcard: bool,
     pub now: i64,
@@ -107,6 +109,11 @@ impl CompiledSelect {
                 .sources
                 .iter()
                 .any(|it| matches!(it, CompiledSource::Subquery(it) if it.filters_by_time()))
+    }
+
+    /// Returns whether INTO writes to `:MEASUREMENT`.
+    pub(crate) fn keeps_measurements(&self) -> bool {
+        self.statement.target.iter().any(|it| it.measurement.name == MeasurementName::BackReference)
     }
 
     pub(crate) fn has_wildcard(&self) -> bool {
@@ -306,6 +313,7 @@ impl Compiler {
                     .iter()
                     .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
             has_period: statement.values().any(|it| contains(it, &has_period)),
+            is_copy: self.has_target && is_raw && has_computed_tags(statement),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
             // Copied field by field, because the sources can be large.
@@ -465,6 +473,10 @@ impl Compiler {
             _ => fail("field must contain at least one variable"),
         }
     }
+}
+
+fn has_computed_tags(statement: &SelectStatement) -> bool {
+    !statement.computed_tags.is_empty() || statement.subqueries().any(has_computed_tags)
 }
 
 /// Replaces `DISTINCT f` with `distinct(f)`.

@@ -28,7 +28,8 @@ pub(super) async fn split_sources(
 ) -> Result<Vec<Vec<Source>>> {
     let is_copy = statement.has_series_clauses()
         && (statement.slimit, statement.soffset) == (0, 0)
-        && compile(statement, context.now).is_ok_and(|it| it.is_raw || it.has_field_wildcard);
+        && compile(statement, context.now)
+            .is_ok_and(|it| if it.is_copy { it.keeps_measurements() } else { it.has_field_wildcard });
     let (catalog, mut by_name) = (Catalog { source, context: &context.query }, BTreeMap::<_, Vec<_>>::new());
     for listed in statement.sources.iter().filter(|_| is_copy) {
         let Source::Measurement(listed) = listed else { return Ok(Vec::new()) };
@@ -43,12 +44,13 @@ pub(super) async fn split_sources(
     Ok(by_name.into_values().collect())
 }
 
-/// A field that has changed its type has a column for each. Returns them in pairs, the preferred one first.
+/// With `AS *`, a field has a column for each of its types. Returns them in pairs, the preferred one first.
 pub(super) fn alternatives(statement: &SelectStatement, plan: &Plan) -> Vec<(usize, usize)> {
     let (mut by_name, mut pairs) = (BTreeMap::<_, Vec<usize>>::new(), Vec::new());
     let aliases = BTreeSet::from_iter(statement.fields.iter().filter_map(|field| field.alias.as_ref()));
+    let keeps_names = statement.fields.iter().any(|field| field.keeps_names());
     for (at, name) in plan.names.iter().enumerate() {
-        if statement.has_series_clauses() && !aliases.contains(name) {
+        if keeps_names && !aliases.contains(name) {
             let earlier = by_name.entry(name).or_default();
             // There are numbers, strings and booleans.
             pairs.extend(earlier.iter().take(2).map(|first| (*first, at)));
@@ -75,11 +77,8 @@ pub(super) struct Collisions {
 
 impl Collisions {
     pub(super) fn new(statement: &SelectStatement, plan: &Plan, context: &StatementContext) -> Option<Self> {
-        fn has_tags(statement: &SelectStatement) -> bool {
-            !statement.computed_tags.is_empty() || statement.subqueries().any(has_tags)
-        }
         let (is_ordered, memory) = (plan.row_order() == RowOrder::Time, Reservation::new(&context.query));
-        let is_copy = has_tags(statement) && compile(statement, context.now).is_ok_and(|it| it.is_raw);
+        let is_copy = compile(statement, context.now).is_ok_and(|it| it.is_copy);
         is_copy.then_some(Self { series: None, times: BTreeSet::new(), is_ordered, memory })
     }
 

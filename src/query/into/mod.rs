@@ -195,8 +195,9 @@ mod tests {
         let context =
             StatementContext { query: QueryContext::new(Limits::default()), now: 100, wants_advice: false };
         let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
-        block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink))
-            .expect("SELECT INTO failed");
+        if let Err(error) = block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink)) {
+            return error.to_string();
+        }
         writer.0.join("|").replace("Float(", "").replace(".0)", "")
     }
 
@@ -238,8 +239,8 @@ mod tests {
             ),
             ("sum(*) AS *, last(*) AS * INTO k FROM /.*/", "k v=7 0|k v=Boolean(true) 0"),
             (
-                "* INTO k FROM m, n WHERE host != 'b' GROUP BY *, host AS h",
-                "k,dc=x,h=a v=1 1|k,h= v=Boolean(true) 1",
+                "* INTO db..:MEASUREMENT FROM m, n WHERE host != 'b' GROUP BY *, host AS h",
+                "m,dc=x,h=a v=1 1|n,h= v=Boolean(true) 1",
             ),
         ] {
             assert_eq!(written(&source, query, None), expected, "{query}");
@@ -247,12 +248,19 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "would get the same tags")]
-    fn renaming_overwrites_no_point() {
+    fn renaming_fails_rather_than_lose_a_value() {
         let mut source = MemorySource::default();
         source.create_database("db");
-        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1");
-        written(&source, "v INTO k FROM m GROUP BY host AS h LIMIT 9", None);
+        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1\nn v=1i 1");
+        for (query, expected) in [
+            ("v INTO k FROM m GROUP BY host AS h", "would get the same tags"),
+            ("v INTO k FROM m GROUP BY host AS h LIMIT 9", "would get the same tags"),
+            ("* INTO k FROM m, n GROUP BY *, host AS h", "could overwrite each other"),
+            ("* INTO db..:MEASUREMENT FROM (SELECT v FROM m, n GROUP BY dc AS d)", "float and integer"),
+        ] {
+            let error = written(&source, query, None);
+            assert!(error.contains(expected), "{query}: {error}");
+        }
     }
 
     #[test]
