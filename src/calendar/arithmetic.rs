@@ -49,8 +49,16 @@ pub fn truncate(time: i64, unit: DatePart, zone: Option<Zone>) -> Option<i64> {
         DatePart::Day => date,
         // Keeping the offset tells the two occurrences of a repeated hour apart.
         DatePart::Hour | DatePart::Minute | DatePart::Second => {
-            let local = time.checked_add(offset_at(time, zone) * SECOND)?;
-            return time.checked_sub(local.rem_euclid(unit.resolution()));
+            let offset = offset_at(time, zone);
+            let local = time.checked_add(offset * SECOND)?;
+            let elapsed = local.rem_euclid(unit.resolution());
+            let start = time.checked_sub(elapsed)?;
+            // A clock can change by half an hour.
+            return if offset_at(start, zone) == offset {
+                Some(start)
+            } else {
+                from_local_ns(local.checked_sub(elapsed)?, zone)
+            };
         }
         _ => return None,
     };
