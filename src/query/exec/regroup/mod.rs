@@ -140,7 +140,7 @@ impl<'a> RegroupStream<'a> {
             Vec::from_iter(inputs.iter().zip(&plan.inputs).map(|(column, it)| cast(column, it.kind)));
         // The source also returns the points that have only the fields of a computed tag.
         let fields = Vec::from_iter(inputs.iter().zip(&plan.inputs).filter(|it| it.1.kind.is_field()));
-        let keeps_all = fields.is_empty() || plan.subqueries().any(Plan::reads_subquery);
+        let keeps_all = plan.subqueries().any(Plan::reads_subquery);
         let has_field = |row: &usize| keeps_all || fields.iter().any(|it| it.0.is_present(*row));
         for (tags, rows) in partition(tags, (0..batch.times.len()).filter(has_field), context).await? {
             let is_new = !self.groups.contains_key(&tags);
