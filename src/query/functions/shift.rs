@@ -49,6 +49,9 @@ impl Shift {
 
     /// Returns the start of the window that shows the result of the earlier window at `start`.
     pub(crate) fn later_window(&self, start: i64) -> Option<i64> {
+        if let Some(window) = self.windows.interval.filter(|it| it.is_calendar()) {
+            return Some(self.windows.shift(start, self.length.every / window.every));
+        }
         let later = self.moved(start, 1)?;
         let error = self.moved(later, -1)?.abs_diff(start);
         if error == 0 && self.windows.start_of(later) == later {

@@ -58,6 +58,24 @@ fn queries_return_the_documented_rows_and_survive_formatting() {
 }
 
 #[test]
+fn shifts_follow_the_local_calendar() {
+    // Noon in Berlin on February 29 and March 30, 2024. The clock changed on March 31.
+    let source = source("m v=1 1709204400\nm v=2 1711796400", "");
+    for (length, window, expected) in [
+        ("1d", "1h", "[[1709290800,1],[1711879200,2"),
+        ("1mo", "1d", "[[1711666800,1],[1714428000,2"),
+        ("1y", "1d", "[[1743289200,2"),
+        ("1mo", "1mo, -6h", "[[1709226000,1],[1711900800,2"),
+    ] {
+        let query = format!(
+            "SELECT shift(sum(v), {length}) FROM m WHERE time >= '2024-01-01' AND time < '2026-01-01' \
+             GROUP BY time({window}) fill(none) tz('Europe/Berlin')"
+        );
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+}
+
+#[test]
 fn mistakes_are_explained() {
     let source = sample();
     for (query, expected) in [
