@@ -24,7 +24,7 @@ def set_range(oracle: Oracle, query: Query, results: Range) -> None:
         # Unless its range is narrower, a subquery reads as far as the outer query does.
         start, end = inner.bounds
         start = query.read_range[0] if start == query.bounds[0] else start
-        end = query.read_range[1] if end == query.bounds[1] else end
+        end = query.read_range[1] if end >= query.bounds[1] else end
         set_range(oracle, inner, (start, end))
 
 

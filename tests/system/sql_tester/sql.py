@@ -35,7 +35,8 @@ def results(oracle: Oracle, now: int) -> Results:
 
 def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
     """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
-    ranking = over_range(oracle, replace(ranking, zone=query.zone), query.result_range)
+    ranking = replace(ranking, zone=query.zone, descending=query.descending)
+    ranking = over_range(oracle, ranking, query.result_range)
     keys = {n: key for n, (key, _) in enumerate(ranking.order) if key.influxql not in query.tags}
     values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
     return f"SELECT {query.keys}, {values} FROM ({results(oracle, now).sql(ranking, list(keys.values()))})"
