@@ -82,7 +82,7 @@ impl Scope<'_> {
         computed.map_or(Type::Tag, |it| it.value.kind)
     }
 
-    /// Returns the keys of SORDER BY. Without any, numeric tags need keys wherever their order shows.
+    /// Returns the keys of SORDER BY. Without any, computed tags need keys wherever their order shows.
     pub(super) async fn bind_series_order(&mut self) -> Result<Vec<(SeriesKey<Typed>, bool)>> {
         let (statement, mut keys) = (&self.select.statement, Vec::new());
         for key in &statement.series_order {
@@ -97,10 +97,11 @@ impl Scope<'_> {
             self.report_mismatched_fields();
             keys.push((bound, key.ascending));
         }
-        let shows_order = (self.outer.is_none() && statement.target.is_none())
-            || (statement.slimit, statement.soffset) != (0, 0);
-        let has_numbers = self.computed_tags.iter().any(|it| it.value.kind.is_number());
-        if keys.is_empty() && has_numbers && shows_order && !statement.sorts_by_values() {
+        let shows_numbers = self.outer.is_none()
+            && statement.target.is_none()
+            && self.computed_tags.iter().any(|it| it.value.kind.is_number());
+        let limits_groups = !self.computed_tags.is_empty() && (statement.slimit, statement.soffset) != (0, 0);
+        if keys.is_empty() && (shows_numbers || limits_groups) && !statement.sorts_by_values() {
             let tags = self.dimensions.iter().map(|name| self.tag_key(name));
             keys.extend([SeriesKey::Name].into_iter().chain(tags).map(|key| (key, self.select.ascending)));
         }

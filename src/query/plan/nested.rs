@@ -78,7 +78,7 @@ impl BoundSelect {
         };
         if call.function() == Some(Function::Shift) {
             let shift = Shift { length, windows };
-            inner.move_back(&shift);
+            inner.move_back(&shift, if windows.end >= MAX_TIME { self.now } else { windows.end });
             return (inner, windows.interval.map_or(PartKind::Results, |_| PartKind::Shifted(shift)));
         }
         if argument.calls().next().is_none() {
@@ -92,13 +92,13 @@ impl BoundSelect {
         (inner, PartKind::RunningTotal { periods, first })
     }
 
-    fn move_back(&mut self, shift: &Shift) {
+    fn move_back(&mut self, shift: &Shift, end_max: i64) {
         let Windows { start, end, .. } = &mut self.windows;
         *start = shift.earlier_bound(*start);
-        *end = shift.earlier_bound(if *end >= MAX_TIME { self.now } else { *end }.saturating_add(1)) - 1;
+        *end = shift.earlier_bound(end_max.min(*end).saturating_add(1)) - 1;
         for source in &mut self.sources {
             if let Relation::Subquery(inner) = &mut source.relation {
-                Rc::make_mut(inner).move_back(shift);
+                Rc::make_mut(inner).move_back(shift, end_max);
             }
         }
     }
@@ -108,8 +108,11 @@ impl Planner<'_> {
     /// Plans a query that calls `total`. Its source computes everything else, and the arguments of the calls.
     pub(super) async fn plan_totals(&self, dimensions: Vec<String>) -> Result<Plan> {
         self.count_parts(1)?;
-        let is_operand =
-            |it: &Typed| it.function().is_some() || matches!(it.node, Node::DatePart(_) | Node::GroupTag(_));
+        let is_operand = |it: &Typed| {
+            it.function().is_some()
+                || matches!(it.node, Node::GroupTag(_))
+                || (matches!(it.node, Node::DatePart(_)) && !self.select.date_parts.is_empty())
+        };
         // Each operand has a column of the source. That of a total holds its argument at first.
         let (mut positions, mut fields, mut summed) = (HashMap::new(), Vec::new(), Vec::new());
         let mut plan = self.empty_plan(dimensions.clone());

@@ -6,7 +6,7 @@ use tidemark_influxql::ast::{BinaryOp, Fill};
 
 use super::operators::{Operator, Ranking, Regrouping, TagOrigin};
 use super::planner::Planner;
-use super::tree::{CallNode, Output, Plan};
+use super::tree::{CallNode, Plan};
 use crate::bind::tree::{BoundSelect, InputColumn, RowLimits, SeriesKey, Typed};
 use crate::bind::types::Type;
 use crate::error::Result;
@@ -47,8 +47,7 @@ impl Planner<'_> {
     }
 
     fn ranking(&self, rows: Plan, ranking: Ranking) -> Plan {
-        let (operator, outputs) =
-            (Operator::Rank(ranking), (0..rows.outputs.len()).map(Output::Aux).collect());
+        let (operator, outputs) = (Operator::Rank(ranking), rows.outputs.clone());
         let mut plan =
             Plan { operator, outputs, limit: 0, offset: 0, ..self.empty_plan(rows.dimensions.clone()) };
         plan.push_source(rows);
