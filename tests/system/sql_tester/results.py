@@ -25,7 +25,7 @@ def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
 
 
 def filled(query: Query, value: str) -> str:
-    """A constant or previous fill also replaces a function's nulls in the rows that others create."""
+    """A constant or previous fill also replaces a function's own nulls."""
     if query.fill == "previous":
         direction = "DESC" if query.descending else "ASC"
         return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {query.keys} ORDER BY t {direction})"
@@ -50,7 +50,7 @@ class Results:
         parts = [self.aggregation(query, calls).sql()] if calls else []
         parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
         sql = parts[0]
-        if len(parts) > 1:
+        if len(parts) > 1 or (joined and query.window):
             columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
             values = [f"{filled(query, f'max({column})')} {column}" for column in columns]
             rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
