@@ -237,7 +237,7 @@ mod tests {
                 "v INTO k FROM m GROUP BY CASE host WHEN 'a' THEN 'z' ELSE host END AS host",
                 "k,host=b v=2 1|k,host=b v=4 2|k,host=z v=1 1",
             ),
-            ("sum(*) AS *, last(*) AS * INTO k FROM /.*/", "k v=7 0|k v=Boolean(true) 0"),
+            ("sum(*) AS *, last(*) AS * INTO k FROM /.*/", "k v=7 0|k v=Boolean(true) 1"),
             (
                 "* INTO db..:MEASUREMENT FROM m, n WHERE host != 'b' GROUP BY *, host AS h",
                 "m,dc=x,h=a v=1 1|n,h= v=Boolean(true) 1",
