@@ -291,8 +291,8 @@ impl Compiler {
             holds_points || series_order.iter().any(|it| calls_any(&it.expr, Function::is_counter));
         if follows_series && !computed_tags.is_empty() {
             return fail(
-                "increase(), rate(), time_weighted_mean() and fill(carry) are not supported with computed tags; \
-                 put them in a subquery with GROUP BY *",
+                "increase(), rate(), time_weighted_mean() and fill(carry) are not supported with computed \
+                 tags; put them in a subquery with GROUP BY *",
             );
         }
         let reads_earlier_points =
