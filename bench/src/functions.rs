@@ -173,8 +173,20 @@ mod tests {
             .filter_map(|token| token.strip_suffix('('))
             .collect();
         // The reference InfluxDB lacks these, so it could not run their queries.
-        let newer =
-            ["count_hll", "merge_hll", "sum_hll", "date_part", "increase", "rate", "time_weighted_mean"];
+        let newer = [
+            "count_hll",
+            "merge_hll",
+            "sum_hll",
+            "date_part",
+            "increase",
+            "rate",
+            "time_weighted_mean",
+            "coalesce",
+            "date_trunc",
+            "time_of",
+            "total",
+            "shift",
+        ];
         known.retain(|name| !called.contains(name) && !newer.contains(name));
         assert!(known.is_empty(), "add queries for {known:?} to bench/functions/");
     }
