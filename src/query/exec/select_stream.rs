@@ -389,7 +389,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return Ok(());
         }
         // As in InfluxDB, the rows that OFFSET skips supply no previous values.
-        fill_absent(&mut columns, self.plan.fill, &self.context).await?;
+        fill_absent(&mut columns, self.plan.fill, &self.plan.is_point_time, &self.context).await?;
         let mut copies = StringCopies::default();
         for (column, previous) in columns.iter_mut().zip(&mut state.previous_values) {
             carry_forward(column, &splits, previous, &mut copies, &self.context).await?;

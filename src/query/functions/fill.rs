@@ -322,9 +322,15 @@ pub(crate) async fn carry_forward(
     Ok(())
 }
 
-/// Replaces the nulls in the numeric columns if `fill` is a number.
-pub(crate) async fn fill_absent(columns: &mut [Column], fill: Fill, context: &QueryContext) -> Result<()> {
-    for column in columns {
+/// Replaces the nulls in the numeric columns if `fill` is a number. Times of points stay null.
+pub(crate) async fn fill_absent(
+    columns: &mut [Column],
+    fill: Fill,
+    is_point_time: &[bool],
+    context: &QueryContext,
+) -> Result<()> {
+    for (_, column) in columns.iter_mut().enumerate().filter(|(at, _)| is_point_time.get(*at) != Some(&true))
+    {
         let Some(value) = fill_value(fill, column.field_type()) else { continue };
         let Some(present) = &column.present else { continue };
         in_steps(column.len(), PASS_NS, context, |step| {
@@ -346,6 +352,7 @@ pub(crate) async fn fill_absent(columns: &mut [Column], fill: Fill, context: &Qu
 pub(crate) async fn fill_columns(
     columns: &mut [Column],
     fill: Fill,
+    is_point_time: &[bool],
     previous: &mut Vec<Option<Value>>,
     context: &QueryContext,
 ) -> Result<()> {
@@ -354,7 +361,7 @@ pub(crate) async fn fill_columns(
     for (column, previous) in columns.iter_mut().zip(previous) {
         carry_forward(column, &[], previous, &mut copies, context).await?;
     }
-    fill_absent(columns, fill, context).await
+    fill_absent(columns, fill, is_point_time, context).await
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ impl Planner<'_> {
             fields.iter_mut().for_each(|field| field.replace(&mut split_mean));
         }
         // The calls on one member of a join share a part, unless they read earlier points.
-        let (mut positions, mut types) = (HashMap::new(), Vec::new());
+        let (mut positions, mut types, mut is_point_time) = (HashMap::new(), Vec::new(), Vec::new());
         let mut groups = Vec::<(Option<usize>, Vec<Typed>)>::new();
         for call in fields.iter().flat_map(Typed::calls) {
             self.consume_cpu_budget(2).await?;
@@ -43,6 +43,7 @@ impl Planner<'_> {
                 continue;
             }
             types.push(column_type(call));
+            is_point_time.push(call.is_point_time());
             let needs_own_scan =
                 |it: Function| it.is_counter() || (it.looks_back() && !select.computed_tags.is_empty());
             let is_shared = !select.fill.is_carry()
@@ -86,7 +87,7 @@ impl Planner<'_> {
         }
         let (date_parts, name) = (select.date_parts.clone(), select.join_name.clone());
         let operator = Operator::Combine(Combination { parts, types, date_parts, name });
-        Ok(Plan { operator, fill: select.fill, ..plan })
+        Ok(Plan { operator, fill: select.fill, is_point_time, ..plan })
     }
 
     /// Adds the sources that compute the calls of `select`, whose indexes are `calls`, to the plan.

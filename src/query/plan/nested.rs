@@ -25,6 +25,10 @@ impl Typed {
         self.function() == Some(Function::Total)
     }
 
+    pub(super) fn is_point_time(&self) -> bool {
+        self.contains(|it| it.function() == Some(Function::TimeOf))
+    }
+
     pub(super) fn is_counter(&self) -> bool {
         self.function().is_some_and(Function::is_counter)
     }

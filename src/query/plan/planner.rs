@@ -167,6 +167,7 @@ impl Planner<'_> {
                 plan.read_range = (plan.read_range.0.min(start), plan.read_range.1.max(end));
                 positions.insert(expr, Some(plan.calls.len()));
                 plan.calls.push(call);
+                plan.is_point_time.push(expr.is_point_time());
             }
             self.consume_cpu_budget(2).await?;
         }
@@ -206,6 +207,7 @@ impl Planner<'_> {
             point_tags: select.point_tags.clone(),
             windows: select.windows,
             fill: Fill::Null,
+            is_point_time: Vec::new(),
             ascending: select.ascending,
             limit,
             offset,
@@ -320,6 +322,7 @@ fn plan_output(
         |column: &Input| (column.kind != Type::Unknown || is_filled).then(|| inputs.position(column));
     // So it does for a call on such a field, if the type of its result is known, as in `mean(missing)`.
     let filled = |call: &Typed| match call.kind {
+        _ if call.is_point_time() => None,
         Type::Tag => fill_value(plan.fill, FieldType::Float),
         kind => fill_value(plan.fill, kind.field_type().filter(|_| kind.is_number())?),
     };

@@ -50,6 +50,8 @@ pub(crate) struct Plan {
     /// The time range and the GROUP BY time() interval.
     pub windows: Windows,
     pub fill: Fill,
+    /// For each call, whether it is computed from `time_of`. A numeric fill would turn its nulls into 1970.
+    pub is_point_time: Vec<bool>,
     pub ascending: bool,
     pub limit: u64,
     pub offset: u64,

@@ -58,6 +58,21 @@ fn queries_return_the_documented_rows_and_survive_formatting() {
 }
 
 #[test]
+fn numeric_fill_gives_an_empty_window_no_point_time() {
+    for (columns, tags, expected) in [
+        ("time_of(last(v)) / 1s", "", "[[120,1,130],[180,0,null"),
+        ("time_of(last(v)) / 1s", ", h AS g", "[[120,1,130],[180,0,null"),
+        ("time_of(last(never))", "", "[[120,1,null],[180,0,null"),
+        ("shift(time_of(last(i)), 1m) / 1s", "", "[[120,1,70],[180,0,null"),
+    ] {
+        let query = format!(
+            "SELECT count(v), {columns} FROM m WHERE time >= 2m AND time < 4m GROUP BY time(1m){tags} fill(0)"
+        );
+        assert_eq!(values(&sample(), &query), expected, "{query}");
+    }
+}
+
+#[test]
 fn shifts_follow_the_local_calendar() {
     // Noon in Berlin on February 29 and March 30, 2024. The clock changed on March 31.
     let source = source("m v=1 1709204400\nm v=2 1711796400", "");

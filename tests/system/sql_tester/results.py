@@ -24,12 +24,23 @@ def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
 
 
-def filled(query: Query, value: str) -> str:
-    """A constant or previous fill also replaces a function's own nulls."""
+def is_point_time(query: Query, column: str) -> bool:
+    """Returns whether a column is computed from `time_of`."""
+    if not column.startswith("d"):
+        return False
+    derived = query.derived[int(column[1:])]
+    inputs = references(query, [derived.value], "d")
+    return derived.function == "time_of" or any(is_point_time(query, f"d{n}") for n in inputs)
+
+
+def filled(query: Query, column: str) -> str:
+    """A constant or previous fill also replaces a function's own nulls, but a constant is no time."""
+    value = f"max({column})"
     if query.fill == "previous":
         direction = "DESC" if query.descending else "ASC"
         return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {query.keys} ORDER BY t {direction})"
-    return f"coalesce({value}, {query.fill})" if query.fill in NUMBERS else value
+    is_constant = query.fill in NUMBERS and not is_point_time(query, column)
+    return f"coalesce({value}, {query.fill})" if is_constant else value
 
 
 @dataclass
@@ -52,7 +63,7 @@ class Results:
         sql = parts[0]
         if len(parts) > 1 or (joined and query.window):
             columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
-            values = [f"{filled(query, f'max({column})')} {column}" for column in columns]
+            values = [f"{filled(query, column)} {column}" for column in columns]
             rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
             sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
         for n in sorted(derived.keys() - joined.keys()):

@@ -125,7 +125,7 @@ impl<'a> CombineStream<'a> {
         context.consume_cpu_budget(CALL_NS * calls.len() as u64).await?;
         let mut calls = calls.into_iter().map(Into::into).collect();
         let (times, mut columns, _) = join(&mut calls, plan, context).await?;
-        fill_columns(&mut columns, plan.fill, &mut Vec::new(), context).await?;
+        fill_columns(&mut columns, plan.fill, &plan.is_point_time, &mut Vec::new(), context).await?;
         columns.extend(
             key.iter()
                 .map(|part| Column { data: ColumnData::Integer(vec![*part; times.len()]), present: None }),

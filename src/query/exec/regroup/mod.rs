@@ -204,7 +204,7 @@ impl<'a> RegroupStream<'a> {
         };
         let (times, mut columns, _) = join(&mut results, plan, context).await?;
         columns.extend(aux);
-        fill_columns(&mut columns, plan.fill, &mut group.previous, context).await?;
+        fill_columns(&mut columns, plan.fill, &plan.is_point_time, &mut group.previous, context).await?;
         if !times.is_empty() {
             self.output.push(plan, RowBatch::new(group.series, times, columns));
         }
@@ -238,7 +238,7 @@ impl<'a> Group<'a> {
     async fn push(&mut self, plan: &Plan, mut batch: RowBatch, context: &QueryContext) -> Result<u64> {
         if self.calls.is_empty() && self.row_count < plan.rows_needed() {
             self.row_count += batch.times.len() as u64;
-            fill_columns(&mut batch.columns, plan.fill, &mut self.previous, context).await?;
+            fill_columns(&mut batch.columns, plan.fill, &[], &mut self.previous, context).await?;
             return self.rows.append(batch);
         }
         for call in &mut self.calls {
