@@ -62,7 +62,7 @@ fn bind_level<'a>(
                 }
             }
         }
-        if select.is_copy {
+        if scope.is_copied() {
             scope.check_copy_target()?;
         }
         let fields = scope.expand_wildcards().await?;

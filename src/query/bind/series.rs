@@ -1,5 +1,7 @@
 //! Binds the clauses that form and order the series of the result: computed tags and SORDER BY.
 
+use tidemark_influxql::ast::Fill;
+
 use super::expr::{Position, exact_type};
 use super::names::Role;
 use super::scope::{Scope, Source, contains};
@@ -40,15 +42,33 @@ impl Scope<'_> {
         Ok(())
     }
 
-    /// Fails if a copy under computed tags would read a field in one of several types.
+    /// Returns whether INTO stores the fields that this query reads under their own names.
+    pub(super) fn is_copied(&self) -> bool {
+        self.levels().any(|it| it.select.statement.target.is_some())
+            && self.levels().any(|it| it.select.is_copy || it.select.keeps_names)
+    }
+
+    /// Returns whether `AS *` reads a field once for each of its types. A window then has a value only in the
+    /// types of its own points, and INTO stores the preferred one.
+    pub(super) fn reads_each_type(&self) -> bool {
+        let select = self.select;
+        select.statement.target.is_some()
+            && select.keeps_names
+            && select.fill == Fill::None
+            && !select.reads_earlier_points
+            && self.sources.len() == 1
+    }
+
+    /// Fails if a copy would read a field in only one of its types.
     pub(super) fn check_copied(&self, name: &str) -> Result<()> {
-        if self.levels().any(|it| it.select.is_copy)
+        if self.is_copied()
+            && !self.reads_each_type()
             && let [first, second, ..] =
-                Vec::from_iter(self.types(name, None).filter(Type::is_field).iter())[..]
+                Vec::from_iter(self.types_in_range(name, None).filter(Type::is_field).iter())[..]
         {
             bail!(
-                "INTO stopped, because {name} has the types {} and {}; copy their time ranges separately, or \
-                 choose one with a cast",
+                "INTO stopped, because {name} has the types {} and {}; copy their time ranges or \
+                 measurements separately, or choose one with a cast",
                 first.name(),
                 second.name()
             );
@@ -60,7 +80,8 @@ impl Scope<'_> {
     pub(super) fn check_copy_target(&self) -> Result<()> {
         let relations = Vec::from_iter(self.sources.iter().map(Source::relation));
         let mut names = relations.iter().flat_map(|it| it.measurements()).map(|it| &it.schema.measurement);
-        if !self.select.keeps_measurements() && names.next().is_some_and(|first| names.any(|it| it != first))
+        if !self.levels().any(|it| it.select.keeps_measurements())
+            && names.next().is_some_and(|first| names.any(|it| it != first))
         {
             bail!("the points of several measurements could overwrite each other; use :MEASUREMENT in INTO");
         }

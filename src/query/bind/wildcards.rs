@@ -22,15 +22,12 @@ impl<'a> Scope<'a> {
         let (field_types, mut tags) = self.fields_and_tags().await?;
         tags.retain(|tag| !self.is_renamed(tag));
         let mut candidates = Vec::with_capacity(field_types.len());
-        // A downsampled field must not lose the values that it has in another type.
-        let writes_names = select.statement.target.is_some()
-            && select.statement.fields.iter().any(Field::keeps_names)
-            && !select.reads_earlier_points;
+        let reads_each_type = self.reads_each_type();
         for (name, kind) in field_types {
-            let types = if writes_names { self.types(&name, None).distinct_fields() } else { Vec::new() };
+            let types = if reads_each_type { self.types(&name, None).distinct_fields() } else { Vec::new() };
             candidates.push((name.clone(), kind));
             candidates.extend(types.into_iter().skip(1).map(|kind| (name.clone(), kind)));
-            self.consume(if writes_names { self.sources.len() } else { 0 }).await?;
+            self.consume(reads_each_type.into()).await?;
         }
         if !candidates.is_empty() && !select.has_dimension_wildcard {
             let is_computed =

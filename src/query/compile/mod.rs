@@ -69,6 +69,8 @@ pub struct CompiledSelect {
     pub has_period: bool,
     /// Whether INTO copies points under computed tags. It must then fail rather than lose any value.
     pub is_copy: bool,
+    /// Whether the select list has `AS *`.
+    pub keeps_names: bool,
     pub has_field_wildcard: bool,
     pub has_dimension_wildcard: bool,
     pub now: i64,
@@ -314,6 +316,7 @@ impl Compiler {
                     .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
             has_period: statement.values().any(|it| contains(it, &has_period)),
             is_copy: self.has_target && is_raw && has_computed_tags(statement),
+            keeps_names: fields.iter().any(Field::keeps_names),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
             // Copied field by field, because the sources can be large.
@@ -475,7 +478,7 @@ impl Compiler {
     }
 }
 
-fn has_computed_tags(statement: &SelectStatement) -> bool {
+pub(crate) fn has_computed_tags(statement: &SelectStatement) -> bool {
     !statement.computed_tags.is_empty() || statement.subqueries().any(has_computed_tags)
 }
 

@@ -10,7 +10,7 @@ use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Sour
 use crate::bind::catalog::Catalog;
 use crate::compile::compile;
 use crate::context::{QueryContext, Reservation};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
 use crate::select::StatementContext;
@@ -20,16 +20,17 @@ use crate::source::{DataSource, resolve_policy};
 const TIME_BYTES: u64 = 24;
 
 /// Returns the sources of each measurement, if the statement should run once for each. Otherwise a name would
-/// have one type for all of them, and lose the values of its other types.
+/// have one type for all of them, which the binder refuses if their types differ.
 pub(super) async fn split_sources(
     source: &impl DataSource,
     statement: &SelectStatement,
     context: &StatementContext,
+    memory: &mut Reservation,
 ) -> Result<Vec<Vec<Source>>> {
     let is_copy = statement.has_series_clauses()
         && (statement.slimit, statement.soffset) == (0, 0)
         && compile(statement, context.now)
-            .is_ok_and(|it| if it.is_copy { it.keeps_measurements() } else { it.has_field_wildcard });
+            .is_ok_and(|it| it.keeps_measurements() && (it.is_copy || it.has_field_wildcard));
     let (catalog, mut by_name) = (Catalog { source, context: &context.query }, BTreeMap::<_, Vec<_>>::new());
     for listed in statement.sources.iter().filter(|_| is_copy) {
         let Source::Measurement(listed) = listed else { return Ok(Vec::new()) };
@@ -37,6 +38,8 @@ pub(super) async fn split_sources(
         for schema in catalog.schemas(slice::from_ref(&policy), &listed.name, TimeRange::ALL).await? {
             // Only a regex can select such a name.
             let Ok(name) = String::from_utf8(schema.measurement) else { return Ok(Vec::new()) };
+            let text_bytes = 2 * name.len() + policy.database.len() + policy.retention_policy.len();
+            memory.grow((4 * size_of::<Source>() + text_bytes) as u64)?;
             let measurement = Measurement { name: MeasurementName::Name(name.clone()), ..listed.clone() };
             by_name.entry(name).or_default().push(Source::Measurement(measurement));
         }
@@ -64,6 +67,17 @@ pub(super) fn alternatives(statement: &SelectStatement, plan: &Plan) -> Vec<(usi
 pub(super) fn choose_alternative(columns: &mut [Column], (first, second): (usize, usize)) {
     let is_kept = |row| columns[second].is_present(row) && !columns[first].is_present(row);
     columns[second].present = Some(Bitmap::from_iter((0..columns[second].len()).map(is_kept)));
+}
+
+/// Fails for a tag value that the write path would alter, because two series could then become one.
+pub(super) fn check_tags(tags: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
+    match tags.iter().find(|(_, value)| value.ends_with(b"\\") || value.contains(&b'\n')) {
+        Some((name, _)) => bail!(
+            "INTO stopped, because a value for the tag {} has a newline or ends in a backslash",
+            String::from_utf8_lossy(name)
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Finds points that computed tags have made equal.

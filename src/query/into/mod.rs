@@ -9,6 +9,8 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
+use super::compile::has_computed_tags;
+use super::context::Reservation;
 use super::error::{Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};
@@ -62,7 +64,9 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     writer: &mut W,
     sink: &mut dyn ResultSink,
 ) -> Result<()> {
-    let mut parts = Box::pin(copies::split_sources(source, statement, context)).await?.into_iter();
+    let mut memory = Reservation::new(&context.query);
+    let mut parts =
+        Box::pin(copies::split_sources(source, statement, context, &mut memory)).await?.into_iter();
     let (mut part, mut written) = (Cow::Borrowed(statement), 0);
     let annotations = loop {
         if let Some(sources) = parts.next() {
@@ -97,7 +101,7 @@ async fn write_rows<D: DataSource, W: PointWriter>(
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
     let mut charge = context.query.charge();
     let (mut written, mut collisions) = (0i64, Collisions::new(statement, &plan, context));
-    let alternatives = copies::alternatives(statement, &plan);
+    let (alternatives, checks_tags) = (copies::alternatives(statement, &plan), has_computed_tags(statement));
     while let Some(mut batch) = stream.next_boxed().await? {
         collisions.iter_mut().try_for_each(|it| it.check(&batch, &context.query))?;
         alternatives.iter().for_each(|pair| copies::choose_alternative(&mut batch.columns, *pair));
@@ -134,6 +138,9 @@ async fn write_rows<D: DataSource, W: PointWriter>(
                 tags.push((name.clone().into_bytes(), value));
             }
             tags.sort();
+            if checks_tags {
+                copies::check_tags(&tags)?;
+            }
             let columns: Vec<Column> =
                 batch.columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
             let (destination, measurement, times) = (&destination, &measurement, &batch.times[rows]);
@@ -237,7 +244,7 @@ mod tests {
                 "v INTO k FROM m GROUP BY CASE host WHEN 'a' THEN 'z' ELSE host END AS host",
                 "k,host=b v=2 1|k,host=b v=4 2|k,host=z v=1 1",
             ),
-            ("sum(*) AS *, last(*) AS * INTO k FROM /.*/", "k v=7 0|k v=Boolean(true) 1"),
+            ("sum(*) AS *, last(*) AS * INTO db..:MEASUREMENT FROM /.*/", "m v=7 0|n v=Boolean(true) 1"),
             (
                 "* INTO db..:MEASUREMENT FROM m, n WHERE host != 'b' GROUP BY *, host AS h",
                 "m,dc=x,h=a v=1 1|n,h= v=Boolean(true) 1",
@@ -248,15 +255,35 @@ mod tests {
     }
 
     #[test]
+    fn downsampling_follows_a_field_that_changes_its_type() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "t v=1 1\nt v=true 604800000000000");
+        let query = "mean(*) AS *, last(*) AS * INTO k FROM t WHERE time < 2w GROUP BY time(1w)";
+        assert_eq!(written(&source, query, None), "k v=1 0|k v=Boolean(true) 604800000000000");
+    }
+
+    #[test]
     fn renaming_fails_rather_than_lose_a_value() {
         let mut source = MemorySource::default();
         source.create_database("db");
         write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1\nn v=1i 1");
+        write(&mut source, "db", "", 1, "t v=1 1\nt v=\"on\" 604800000000000");
         for (query, expected) in [
             ("v INTO k FROM m GROUP BY host AS h", "would get the same tags"),
             ("v INTO k FROM m GROUP BY host AS h LIMIT 9", "would get the same tags"),
             ("* INTO k FROM m, n GROUP BY *, host AS h", "could overwrite each other"),
             ("* INTO db..:MEASUREMENT FROM (SELECT v FROM m, n GROUP BY dc AS d)", "float and integer"),
+            (
+                r"v INTO k FROM m GROUP BY CASE dc WHEN 'x' THEN 'c' ELSE 'c\\' END AS c",
+                "ends in a backslash",
+            ),
+            (r"sum(v) INTO k FROM m GROUP BY CASE dc WHEN 'x' THEN 'a\nb' END AS c", "has a newline"),
+            ("last(*) AS * INTO k FROM m, n", "could overwrite each other"),
+            ("last(*) AS * INTO db..:MEASUREMENT FROM m, n GROUP BY * SLIMIT 9", "float and integer"),
+            ("last(*) AS * INTO k FROM t WHERE time < 2w GROUP BY time(1w) fill(0)", "float and string"),
+            ("last(*) AS * INTO k FROM (SELECT * FROM t)", "float and string"),
+            ("* INTO k FROM (SELECT last(*) AS * FROM t)", "float and string"),
         ] {
             let error = written(&source, query, None);
             assert!(error.contains(expected), "{query}: {error}");
