@@ -1,0 +1,1 @@
+"""Runs every long check on one commit, and writes a report."""

@@ -1,0 +1,79 @@
+"""Runs the long checks that have not passed on this commit, or the named ones, and prints a report.
+
+Exits with 0 only if all of those pass.
+"""
+
+import argparse
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from .journal import Journal
+from .parts import PARTS
+from .runner import run
+
+# Settings that would make a part test something other than what the report says.
+OVERRIDES = ("TIDEMARK_", "PROPTEST_", "QUERY", "QUERIES", "NODES", "COPIES", "DOWN")
+INPUTS = ("TIDEMARK_CONFORMANCE", "TIDEMARK_OLD_BINARY")
+
+
+def git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], text=True).rstrip()
+
+
+def head() -> str:
+    return git("rev-parse", "--short=8", "HEAD")
+
+
+def check_commit(commit: str) -> None:
+    changes = git("status", "--short")
+    if changes or head() != commit:
+        sys.exit(f"the checkout differs from commit {commit}; commit all changes and run again\n{changes}")
+
+
+def interrupt(number: int, _frame: object) -> None:
+    # A second signal must not cut the cleanup short.
+    signal.signal(number, signal.SIG_IGN)
+    print("stopping; run scripts/test-release to continue", file=sys.stderr)
+    sys.exit(128 + number)
+
+
+def main() -> int:
+    names = [part.name for part in PARTS]
+    parser = argparse.ArgumentParser("scripts/test-release", description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=", ".join(names))
+    parser.add_argument("--report", action="store_true", help="run nothing; exit with 0 if all have passed")
+    arguments = parser.parse_args()
+    for name in set(arguments.parts) - set(names):
+        parser.error(f"unknown part {name}; see --help")
+    directory = Path(os.environ["TARGET_DIR"]) / "release-check"
+    journal = Journal(directory, head(), PARTS)
+    check_commit(journal.commit)
+    unproven = [part for part in PARTS if not journal.has_passed(part)]
+    if arguments.report:
+        print(journal.report())
+        return int(bool(unproven))
+    if os.geteuid() != 0 or not os.path.isdir(os.environ.get("TIDEMARK_CONFORMANCE", "")):
+        sys.exit("the release check needs root, and TIDEMARK_CONFORMANCE; see docs/internals/testing.md")
+    for name in [name for name in os.environ if name.startswith(OVERRIDES)]:
+        value = os.environ.pop(name)
+        if name in INPUTS and value:
+            os.environ[name] = os.path.abspath(value)
+    try:
+        fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        sys.exit("another release check is running in this checkout")
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, interrupt)
+    wanted = [part for part in PARTS if part.name in arguments.parts] or unproven
+    has_passed = run(wanted, journal, lambda: check_commit(journal.commit))
+    print(f"\n{journal.report()}\nThe report and the logs are in {journal.logs}.")
+    return int(not has_passed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

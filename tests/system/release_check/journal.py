@@ -1,0 +1,62 @@
+"""The results of all runs, and the report for one commit."""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from .parts import Part
+
+
+@dataclass(frozen=True)
+class Run:
+    part: str
+    commit: str
+    status: int
+    seconds: int
+
+
+class Journal:
+    def __init__(self, directory: Path, commit: str, parts: list[Part]) -> None:
+        self.commit, self.parts = commit, parts
+        self.path, self.logs = directory / "runs.json", directory / commit
+        self.logs.mkdir(parents=True, exist_ok=True)
+        self.runs = [Run(**run) for run in json.loads(self.path.read_text())] if self.path.exists() else []
+
+    def record(self, part: Part, status: int, seconds: int) -> None:
+        self.runs.append(Run(part.name, self.commit, status, seconds))
+        partial = self.path.with_suffix(".partial")
+        partial.write_text(json.dumps([asdict(run) for run in self.runs]))
+        partial.replace(self.path)
+        (self.logs / "report.md").write_text(self.report())
+
+    def runs_of(self, part: Part, commit: str) -> list[Run]:
+        return [run for run in self.runs if (run.part, run.commit) == (part.name, commit)]
+
+    def has_passed(self, part: Part) -> bool:
+        runs = self.runs_of(part, self.commit)
+        return bool(runs) and runs[-1].status in (0, part.slow_status)
+
+    def next_log(self, part: Part) -> Path:
+        return self.logs / f"{part.name}.{len(self.runs_of(part, self.commit)) + 1}.log"
+
+    def result(self, part: Part) -> str:
+        """Describes the last run on this commit, or else on any. A pass does not hide earlier failures."""
+        runs = self.runs_of(part, self.commit) or [run for run in self.runs if run.part == part.name]
+        if not runs:
+            return "not run"
+        *earlier, last = self.runs_of(part, runs[-1].commit)
+        passes = {0: "passed", part.slow_status: "passed, but missed a performance goal,"}
+        text = f"{passes.get(last.status, 'FAILED')} in {last.seconds} s"
+        if last.commit != self.commit:
+            text += f" on {last.commit}"
+        failures = sum(run.status not in passes for run in earlier)
+        return f"{text}; earlier failures: {failures}" if failures else text
+
+    def report(self) -> str:
+        passed = sum(map(self.has_passed, self.parts))
+        rows = "".join(f"| {part.name} | {self.result(part)} | `{part.command}` |\n" for part in self.parts)
+        return (
+            f"# Release check of {self.commit}\n\n"
+            f"{passed} of {len(self.parts)} parts have passed on this commit.\n\n"
+            f"| Part | Result | Command |\n|---|---|---|\n{rows}"
+        )

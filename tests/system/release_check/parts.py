@@ -1,0 +1,79 @@
+"""The parts of the release check, and their lengths."""
+
+from dataclasses import dataclass
+from enum import IntEnum
+
+
+class Lane(IntEnum):
+    """The lanes run at the same time, and each runs its parts in order. The value is the niceness."""
+
+    # Clusters that mostly wait, but have time limits.
+    TIMED = 0
+    SERVERS = 10
+    # Work that no delay can fail.
+    BATCH = 19
+
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    lane: Lane
+    # A Bash command, in which `$TARGET_DIR` is Cargo's target directory.
+    command: str
+    # An earlier part whose files this one uses.
+    needs: str | None = "build"
+    # The exit status that means correct results, but a missed performance goal.
+    slow_status: int | None = None
+
+
+def long(name: str, lane: Lane, arguments: str = "") -> Part:
+    return Part(name, lane, f"scripts/test-long {name} {arguments}".strip())
+
+
+def packaged(name: str, lane: Lane, command: str, slow_status: int | None = None) -> Part:
+    """Returns a part that tests the programs that are released."""
+    return Part(name, lane, f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}", "dist", slow_status)
+
+
+PARTS = [
+    Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
+    Part("dist", Lane.BATCH, "scripts/package", None),
+    long("faults", Lane.TIMED, "--seeds 1-10"),
+    long("partitions", Lane.TIMED, "10"),
+    long("upgrade", Lane.TIMED),
+    long("overload", Lane.TIMED),
+    long("applications", Lane.TIMED),
+    long("migration", Lane.TIMED, "2"),
+    packaged("package", Lane.TIMED, "scripts/checks/test-package"),
+    packaged("container", Lane.TIMED, "scripts/test-long container"),
+    packaged("clients", Lane.TIMED, "scripts/checks/test-clients"),
+    packaged("restarts", Lane.TIMED, "scripts/test-long restarts --restarts 1"),
+    packaged("lifecycle", Lane.TIMED, "scripts/test-long lifecycle --megabytes 100", slow_status=3),
+    long("kill", Lane.SERVERS, "30"),
+    long("power", Lane.SERVERS, "3"),
+    long("full", Lane.SERVERS),
+    long("sysfs", Lane.SERVERS),
+    long("ownership", Lane.SERVERS),
+    long("starts", Lane.SERVERS),
+    long("backup", Lane.SERVERS, "5"),
+    long("moves", Lane.SERVERS, "10"),
+    long("s3", Lane.SERVERS),
+    long("sequences", Lane.SERVERS, "60"),
+    long("year", Lane.SERVERS, "--every 5"),
+    Part("influxql", Lane.SERVERS, "scripts/checks/differential 7-20"),
+    Part("conformance", Lane.SERVERS, "scripts/checks/conformance cluster"),
+    long("fuzz", Lane.SERVERS, "10"),
+    long("properties", Lane.SERVERS, "1"),
+    long("released", Lane.SERVERS),
+    long("epoll", Lane.SERVERS, "30"),
+    packaged("sql", Lane.SERVERS, "scripts/test-long sql 40"),
+    Part("test", Lane.SERVERS, "scripts/test"),
+    long("sim", Lane.BATCH, "500"),
+    long("clusters", Lane.BATCH, "400"),
+    long("restores", Lane.BATCH, "500"),
+    long("model", Lane.BATCH),
+    # In a directory of its own, because a build locks it.
+    Part("arm64", Lane.BATCH, "CARGO_TARGET_DIR=$TARGET_DIR/arm64 scripts/test-long arm64", None),
+    Part("deny", Lane.BATCH, "scripts/test-long deny", None),
+    Part("miri", Lane.BATCH, "scripts/test-long miri", None),
+]
