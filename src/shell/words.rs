@@ -84,7 +84,7 @@ pub(crate) fn help() -> String {
         text.push_str(separator);
         for entry in list {
             let syntax = format!("{} {}", entry.name, entry.arguments);
-            text.push_str(&format!("        {:<30}{}\n", syntax.trim_end(), entry.help));
+            text.push_str(&format!("        {:<31} {}\n", syntax.trim_end(), entry.help));
         }
     }
     text.push_str(
