@@ -18,6 +18,7 @@ from .runner import run
 # Settings that would make a part test something other than what the report says.
 OVERRIDES = ("TIDEMARK_", "PROPTEST_", "QUERY", "QUERIES", "NODES", "COPIES", "DOWN")
 INPUTS = ("TIDEMARK_CONFORMANCE", "TIDEMARK_OLD_BINARY")
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def git(*arguments: str) -> str:
@@ -28,15 +29,16 @@ def head() -> str:
     return git("rev-parse", "--short=8", "HEAD")
 
 
-def check_commit(commit: str) -> None:
-    changes = git("status", "--short")
+def check_commit(commit: str, untracked: str = "no") -> None:
+    changes = git("status", "--short", f"--untracked-files={untracked}")
     if changes or head() != commit:
         sys.exit(f"the checkout differs from commit {commit}; commit all changes and run again\n{changes}")
 
 
 def interrupt(number: int, _frame: object) -> None:
     # A second signal must not cut the cleanup short.
-    signal.signal(number, signal.SIG_IGN)
+    for other in SIGNALS:
+        signal.signal(other, signal.SIG_IGN)
     print("stopping; run scripts/test-release to continue", file=sys.stderr)
     sys.exit(128 + number)
 
@@ -51,22 +53,25 @@ def main() -> int:
         parser.error(f"unknown part {name}; see --help")
     directory = Path(os.environ["TARGET_DIR"]) / "release-check"
     journal = Journal(directory, head(), PARTS)
-    check_commit(journal.commit)
     unproven = [part for part in PARTS if not journal.has_passed(part)]
     if arguments.report:
         print(journal.report())
         return int(bool(unproven))
+    check_commit(journal.commit, untracked="normal")
     if os.geteuid() != 0 or not os.path.isdir(os.environ.get("TIDEMARK_CONFORMANCE", "")):
         sys.exit("the release check needs root, and TIDEMARK_CONFORMANCE; see docs/internals/testing.md")
     for name in [name for name in os.environ if name.startswith(OVERRIDES)]:
         value = os.environ.pop(name)
         if name in INPUTS and value:
             os.environ[name] = os.path.abspath(value)
+    # The parts inherit the lock, since they outlive this process if it is killed.
+    lock = os.open(directory, os.O_RDONLY)
+    os.set_inheritable(lock, True)
     try:
-        fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        sys.exit("another release check is running in this checkout")
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        sys.exit(f"another release check, or a part of one, is still running; see `fuser -v {directory}`")
+    for number in SIGNALS:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, interrupt)
     wanted = [part for part in PARTS if part.name in arguments.parts] or unproven

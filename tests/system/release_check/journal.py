@@ -1,6 +1,7 @@
 """The results of all runs, and the report for one commit."""
 
 import json
+import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -25,7 +26,9 @@ class Journal:
     def record(self, part: Part, status: int, seconds: int) -> None:
         self.runs.append(Run(part.name, self.commit, status, seconds))
         partial = self.path.with_suffix(".partial")
-        partial.write_text(json.dumps([asdict(run) for run in self.runs]))
+        with partial.open("w") as file:
+            print(json.dumps([asdict(run) for run in self.runs]), file=file, flush=True)
+            os.fsync(file)
         partial.replace(self.path)
         (self.logs / "report.md").write_text(self.report())
 

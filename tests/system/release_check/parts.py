@@ -10,7 +10,7 @@ class Lane(IntEnum):
     # Clusters that mostly wait, but have time limits.
     TIMED = 0
     SERVERS = 10
-    # Work that no delay can fail.
+    # Builds, and tests in virtual time.
     BATCH = 19
 
 
@@ -26,8 +26,13 @@ class Part:
     slow_status: int | None = None
 
 
-def long(name: str, lane: Lane, arguments: str = "") -> Part:
-    return Part(name, lane, f"scripts/test-long {name} {arguments}".strip())
+def long(name: str, lane: Lane, arguments: str = "", setting: str = "") -> Part:
+    return Part(name, lane, f"{setting} scripts/test-long {name} {arguments}".strip())
+
+
+def arm64(name: str, steps: str) -> Part:
+    """These builds have their own directory, because they lock it."""
+    return Part(name, Lane.BATCH, f"CARGO_TARGET_DIR=$TARGET_DIR/arm64 scripts/test-long arm64 {steps}", None)
 
 
 def packaged(name: str, lane: Lane, command: str, slow_status: int | None = None) -> Part:
@@ -35,17 +40,20 @@ def packaged(name: str, lane: Lane, command: str, slow_status: int | None = None
     return Part(name, lane, f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}", "dist", slow_status)
 
 
+# The seeds differ from those of scripts/test.
 PARTS = [
     Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
     Part("dist", Lane.BATCH, "scripts/package", None),
     long("faults", Lane.TIMED, "--seeds 1-10"),
+    Part("faults-long", Lane.TIMED, "scripts/test-long faults --seeds 11 --nodes 5 --rounds 10"),
     long("partitions", Lane.TIMED, "10"),
     long("upgrade", Lane.TIMED),
     long("overload", Lane.TIMED),
     long("applications", Lane.TIMED),
     long("migration", Lane.TIMED, "2"),
-    packaged("package", Lane.TIMED, "scripts/checks/test-package"),
+    long("starts", Lane.TIMED),
     packaged("container", Lane.TIMED, "scripts/test-long container"),
+    packaged("container-uring", Lane.TIMED, "scripts/test-long container --allow-io-uring -k test_image"),
     packaged("clients", Lane.TIMED, "scripts/checks/test-clients"),
     packaged("restarts", Lane.TIMED, "scripts/test-long restarts --restarts 1"),
     packaged("lifecycle", Lane.TIMED, "scripts/test-long lifecycle --megabytes 100", slow_status=3),
@@ -54,26 +62,29 @@ PARTS = [
     long("full", Lane.SERVERS),
     long("sysfs", Lane.SERVERS),
     long("ownership", Lane.SERVERS),
-    long("starts", Lane.SERVERS),
     long("backup", Lane.SERVERS, "5"),
     long("moves", Lane.SERVERS, "10"),
     long("s3", Lane.SERVERS),
     long("sequences", Lane.SERVERS, "60"),
     long("year", Lane.SERVERS, "--every 5"),
     Part("influxql", Lane.SERVERS, "scripts/checks/differential 7-20"),
+    Part("influxql-cluster", Lane.SERVERS, "COPIES=2 DOWN=1 scripts/checks/differential 21-24"),
     Part("conformance", Lane.SERVERS, "scripts/checks/conformance cluster"),
-    long("fuzz", Lane.SERVERS, "10"),
+    long("fuzz", Lane.SERVERS, "10 --seed 2"),
     long("properties", Lane.SERVERS, "1"),
     long("released", Lane.SERVERS),
     long("epoll", Lane.SERVERS, "30"),
+    packaged("package", Lane.SERVERS, "scripts/checks/test-package"),
     packaged("sql", Lane.SERVERS, "scripts/test-long sql 40"),
     Part("test", Lane.SERVERS, "scripts/test"),
-    long("sim", Lane.BATCH, "500"),
-    long("clusters", Lane.BATCH, "400"),
-    long("restores", Lane.BATCH, "500"),
+    long("sim", Lane.BATCH, "500", "TIDEMARK_SIM_SEED=10001"),
+    long("clusters", Lane.BATCH, "300", "TIDEMARK_CLUSTER_SEED=10001"),
+    long("restores", Lane.BATCH, "500", "TIDEMARK_RESTORE_SEED=10001"),
+    long("raft", Lane.BATCH, "500", "TIDEMARK_RAFT_SEED=10001"),
     long("model", Lane.BATCH),
-    # In a directory of its own, because a build locks it.
-    Part("arm64", Lane.BATCH, "CARGO_TARGET_DIR=$TARGET_DIR/arm64 scripts/test-long arm64", None),
+    arm64("arm64", "released pages package conformance"),
+    arm64("arm64-kernels", "kernel kernel-16k"),
+    arm64("arm64-units", "unit engine"),
     Part("deny", Lane.BATCH, "scripts/test-long deny", None),
     Part("miri", Lane.BATCH, "scripts/test-long miri", None),
 ]

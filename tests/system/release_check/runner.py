@@ -12,6 +12,8 @@ from .parts import Lane, Part
 
 # The time that an interrupted part gets to stop its servers and unmount its file systems.
 CLEANUP_SECONDS = 20
+# A part that hangs must not block its lane forever.
+PART_SECONDS_MAX = 3 * 3600
 
 
 class Job:
@@ -20,8 +22,13 @@ class Job:
         command = ["nice", "-n", str(part.lane.value), "bash", "-c", part.command]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0, close_fds=False
             )
+
+    def has_ended(self) -> bool:
+        if time.monotonic() - self.begun > PART_SECONDS_MAX:
+            self.process.terminate()
+        return self.process.poll() is not None
 
     def stop(self) -> None:
         """Ends every process that the part has left."""
@@ -52,7 +59,7 @@ def run(wanted: list[Part], journal: Journal, check_commit: Callable[[], None]) 
             if not jobs:
                 return names <= passed
             time.sleep(0.05)
-            for job in [job for job in jobs.values() if job.process.poll() is not None]:
+            for job in [job for job in jobs.values() if job.has_ended()]:
                 check_commit()
                 journal.record(job.part, job.process.returncode, round(time.monotonic() - job.begun))
                 print(f"{job.part.name}: {journal.result(job.part)}", flush=True)
