@@ -62,9 +62,6 @@ fn bind_level<'a>(
                 }
             }
         }
-        if scope.is_copied() {
-            scope.check_copy_target()?;
-        }
         let fields = scope.expand_wildcards().await?;
         scope.detect_join(&fields).await?;
         scope.bind_where().await?;
@@ -132,6 +129,9 @@ fn bind_level<'a>(
             now: select.now,
             error: error.or(scope.argument_error),
         };
+        if select.is_copy && !select.keeps_measurements() {
+            bound.check_single_result_name()?;
+        }
         Ok((bound, exports))
     })
 }

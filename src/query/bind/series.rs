@@ -4,8 +4,8 @@ use tidemark_influxql::ast::Fill;
 
 use super::expr::{Position, exact_type};
 use super::names::Role;
-use super::scope::{Scope, Source, contains};
-use super::tree::{ComputedTag, SeriesKey, Typed};
+use super::scope::{Scope, contains};
+use super::tree::{BoundSelect, ComputedTag, Relation, SeriesKey, Typed};
 use super::types::Type;
 use crate::compile::columns::field_name;
 use crate::compile::walk::{as_name, references};
@@ -42,17 +42,11 @@ impl Scope<'_> {
         Ok(())
     }
 
-    /// Returns whether INTO stores the fields that this query reads under their own names.
-    pub(super) fn is_copied(&self) -> bool {
-        self.levels().any(|it| it.select.statement.target.is_some())
-            && self.levels().any(|it| it.select.is_copy || it.select.keeps_names)
-    }
-
     /// Returns whether `AS *` reads a field once for each of its types. A window then has a value only in the
-    /// types of its own points, and INTO stores the preferred one.
+    /// types of its own points.
     pub(super) fn reads_each_type(&self) -> bool {
         let select = self.select;
-        select.statement.target.is_some()
+        select.is_copy
             && select.keeps_names
             && select.fill == Fill::None
             && !select.reads_earlier_points
@@ -60,30 +54,21 @@ impl Scope<'_> {
     }
 
     /// Fails if a copy would read a field in only one of its types.
-    pub(super) fn check_copied(&self, name: &str) -> Result<()> {
-        if self.is_copied()
-            && !self.reads_each_type()
-            && let [first, second, ..] =
-                Vec::from_iter(self.types_in_range(name, None).filter(Type::is_field).iter())[..]
-        {
+    pub(super) fn check_copied(&self, name: &str, member: Option<usize>) -> Result<()> {
+        if !self.levels().any(|it| it.select.is_copy) {
+            return Ok(());
+        }
+        let types = self.types_in_range(name, member).filter(Type::is_field);
+        // Only an aggregate of one measurement may read integers as floats.
+        let is_exact = self.select.is_raw || (member.is_none() && self.sources.len() > 1);
+        let types = if is_exact { Vec::from_iter(types.iter()) } else { types.distinct_fields() };
+        if let [first, second, ..] = types[..] {
             bail!(
                 "INTO stopped, because {name} has the types {} and {}; copy their time ranges or \
                  measurements separately, or choose one with a cast",
                 first.name(),
                 second.name()
             );
-        }
-        Ok(())
-    }
-
-    /// Fails if a copy would let the points of one measurement overwrite those of another.
-    pub(super) fn check_copy_target(&self) -> Result<()> {
-        let relations = Vec::from_iter(self.sources.iter().map(Source::relation));
-        let mut names = relations.iter().flat_map(|it| it.measurements()).map(|it| &it.schema.measurement);
-        if !self.levels().any(|it| it.select.keeps_measurements())
-            && names.next().is_some_and(|first| names.any(|it| it != first))
-        {
-            bail!("the points of several measurements could overwrite each other; use :MEASUREMENT in INTO");
         }
         Ok(())
     }
@@ -131,5 +116,23 @@ impl Scope<'_> {
 
     fn tag_key(&self, name: &str) -> SeriesKey<Typed> {
         SeriesKey::Tag(name.to_owned(), self.type_of_tag(name))
+    }
+}
+
+impl BoundSelect {
+    /// Fails if INTO one measurement would let the points of one source overwrite those of another.
+    pub(super) fn check_single_result_name(&self) -> Result<()> {
+        if self.result_names().windows(2).any(|pair| pair[0] != pair[1]) {
+            bail!("the points of several measurements could overwrite each other; use :MEASUREMENT in INTO");
+        }
+        Ok(())
+    }
+
+    fn result_names(&self) -> Vec<&Vec<u8>> {
+        let names = self.sources.iter().flat_map(|source| match &source.relation {
+            Relation::Measurement(stored) => vec![&stored.schema.measurement],
+            Relation::Subquery(inner) => inner.result_names(),
+        });
+        self.join_name.as_ref().map_or_else(|| names.collect(), |name| vec![name])
     }
 }

@@ -137,7 +137,9 @@ impl<'a> Scope<'a> {
             };
             if role.accepts(kind) && !is_excluded {
                 let expr = with_innermost(field.expr.clone(), var);
-                self.check_copied(name)?;
+                if !self.reads_each_type() {
+                    self.check_copied(name, None)?;
+                }
                 let kept_name = remaining.pop().map(|(name, _)| name);
                 out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });
             }

@@ -67,7 +67,7 @@ pub struct CompiledSelect {
     pub is_extended: bool,
     /// Whether a `shift` or a period reads an earlier time range.
     pub has_period: bool,
-    /// Whether INTO copies points under computed tags. It must then fail rather than lose any value.
+    /// Whether INTO has computed tags or `AS *`, at any depth. It must then fail rather than lose any value.
     pub is_copy: bool,
     /// Whether the select list has `AS *`.
     pub keeps_names: bool,
@@ -315,7 +315,7 @@ impl Compiler {
                     .iter()
                     .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
             has_period: statement.values().any(|it| contains(it, &has_period)),
-            is_copy: self.has_target && is_raw && has_computed_tags(statement),
+            is_copy: self.has_target && chooses_names(statement),
             keeps_names: fields.iter().any(Field::keeps_names),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
@@ -478,8 +478,10 @@ impl Compiler {
     }
 }
 
-pub(crate) fn has_computed_tags(statement: &SelectStatement) -> bool {
-    !statement.computed_tags.is_empty() || statement.subqueries().any(has_computed_tags)
+fn chooses_names(statement: &SelectStatement) -> bool {
+    !statement.computed_tags.is_empty()
+        || statement.fields.iter().any(Field::keeps_names)
+        || statement.subqueries().any(chooses_names)
 }
 
 /// Replaces `DISTINCT f` with `distinct(f)`.

@@ -1,12 +1,15 @@
-//! Protects a statement that copies fields under their own names, because its author will drop the originals.
+//! Protects a statement with computed tags or `AS *` from losing values, because its author may
+//! drop the originals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::slice;
 
-use tidemark_engine::model::{Bitmap, Column, TimeRange};
+use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
+use tidemark_influxql::display::rfc3339;
 
+use super::PointRows;
 use crate::bind::catalog::Catalog;
 use crate::compile::compile;
 use crate::context::{QueryContext, Reservation};
@@ -30,7 +33,7 @@ pub(super) async fn split_sources(
     let is_copy = statement.has_series_clauses()
         && (statement.slimit, statement.soffset) == (0, 0)
         && compile(statement, context.now)
-            .is_ok_and(|it| it.keeps_measurements() && (it.is_copy || it.has_field_wildcard));
+            .is_ok_and(|it| it.is_copy && it.keeps_measurements() && (it.is_raw || it.has_field_wildcard));
     let (catalog, mut by_name) = (Catalog { source, context: &context.query }, BTreeMap::<_, Vec<_>>::new());
     for listed in statement.sources.iter().filter(|_| is_copy) {
         let Source::Measurement(listed) = listed else { return Ok(Vec::new()) };
@@ -47,66 +50,77 @@ pub(super) async fn split_sources(
     Ok(by_name.into_values().collect())
 }
 
-/// With `AS *`, a field has a column for each of its types. Returns them in pairs, the preferred one first.
-pub(super) fn alternatives(statement: &SelectStatement, plan: &Plan) -> Vec<(usize, usize)> {
+/// Returns the pairs of columns with one name. With `AS *`, a field has a column for each of its types.
+fn namesakes(plan: &Plan) -> Vec<(usize, usize)> {
     let (mut by_name, mut pairs) = (BTreeMap::<_, Vec<usize>>::new(), Vec::new());
-    let aliases = BTreeSet::from_iter(statement.fields.iter().filter_map(|field| field.alias.as_ref()));
-    let keeps_names = statement.fields.iter().any(|field| field.keeps_names());
     for (at, name) in plan.names.iter().enumerate() {
-        if keeps_names && !aliases.contains(name) {
-            let earlier = by_name.entry(name).or_default();
-            // There are numbers, strings and booleans.
-            pairs.extend(earlier.iter().take(2).map(|first| (*first, at)));
-            earlier.push(at);
-        }
+        let earlier = by_name.entry(name).or_default();
+        // There are five types.
+        pairs.extend(earlier.iter().take(4).map(|first| (*first, at)));
+        earlier.push(at);
     }
     pairs
 }
 
-/// Leaves one value in each row of a pair of [`alternatives`].
-pub(super) fn choose_alternative(columns: &mut [Column], (first, second): (usize, usize)) {
-    let is_kept = |row| columns[second].is_present(row) && !columns[first].is_present(row);
-    columns[second].present = Some(Bitmap::from_iter((0..columns[second].len()).map(is_kept)));
-}
-
-/// Fails for a tag value that the write path would alter, because two series could then become one.
-pub(super) fn check_tags(tags: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
-    match tags.iter().find(|(_, value)| value.ends_with(b"\\") || value.contains(&b'\n')) {
-        Some((name, _)) => bail!(
-            "INTO stopped, because a value for the tag {} has a newline or ends in a backslash",
-            String::from_utf8_lossy(name)
-        ),
-        None => Ok(()),
-    }
-}
-
-/// Finds points that computed tags have made equal.
-pub(super) struct Collisions {
+/// Checks that each value of the result gets its own place in storage.
+pub(super) struct CopyCheck<'a> {
+    plan: &'a Plan,
+    namesakes: Vec<(usize, usize)>,
     series: Option<Rc<SeriesId>>,
     /// The times that a later row of the series may repeat.
     times: BTreeSet<i64>,
-    is_ordered: bool,
     memory: Reservation,
 }
 
-impl Collisions {
-    pub(super) fn new(statement: &SelectStatement, plan: &Plan, context: &StatementContext) -> Option<Self> {
-        let (is_ordered, memory) = (plan.row_order() == RowOrder::Time, Reservation::new(&context.query));
-        let is_copy = compile(statement, context.now).is_ok_and(|it| it.is_copy);
-        is_copy.then_some(Self { series: None, times: BTreeSet::new(), is_ordered, memory })
+impl<'a> CopyCheck<'a> {
+    pub(super) fn new(
+        statement: &SelectStatement,
+        plan: &'a Plan,
+        context: &StatementContext,
+    ) -> Option<Self> {
+        compile(statement, context.now).ok().filter(|it| it.is_copy)?;
+        let memory = Reservation::new(&context.query);
+        Some(Self { plan, namesakes: namesakes(plan), series: None, times: BTreeSet::new(), memory })
     }
 
-    pub(super) fn check(&mut self, batch: &RowBatch, context: &QueryContext) -> Result<()> {
+    pub(super) fn check_rows(&mut self, batch: &RowBatch, context: &QueryContext) -> Result<()> {
+        for &(first, second) in &self.namesakes {
+            let has_both = |row: &usize| [first, second].iter().all(|at| batch.columns[*at].is_present(*row));
+            if let Some(row) = (0..batch.times.len()).find(has_both) {
+                bail!(
+                    "INTO stopped, because the field {} would get two values at {}; if its type changes in \
+                     that window, choose one with a cast",
+                    self.plan.names[first],
+                    rfc3339(batch.times[row])
+                );
+            }
+        }
+        // The tags of `top` or of date parts tell the rows of a window apart.
+        if !self.plan.point_tags.is_empty() {
+            return Ok(());
+        }
         if self.series.replace(batch.series.clone()).as_ref() != Some(&batch.series) {
             (self.times, self.memory) = (BTreeSet::new(), Reservation::new(context));
         }
         if let Some(time) = batch.times.iter().find(|time| !self.times.insert(**time)) {
             return Err(QueryError::collision(*time));
         }
-        if self.is_ordered {
+        if self.plan.row_order() == RowOrder::Time {
             self.times = batch.times.last().copied().into_iter().collect();
             return Ok(());
         }
         self.memory.grow(TIME_BYTES * batch.times.len() as u64)
+    }
+
+    /// Fails for a tag value that the write path would alter, because two series could then become one.
+    pub(super) fn check_tags(points: &PointRows<'_>) -> Result<()> {
+        let altered = points.tags.iter().find(|(_, value)| value.ends_with(b"\\") || value.contains(&b'\n'));
+        let Some(((name, value), time)) = altered.zip(points.times.first()) else { return Ok(()) };
+        bail!(
+            "INTO stopped, because the tag {} at {} has a newline or ends in a backslash: {:?}",
+            String::from_utf8_lossy(name),
+            rfc3339(*time),
+            String::from_utf8_lossy(value)
+        )
     }
 }

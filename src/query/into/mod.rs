@@ -9,7 +9,6 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
-use super::compile::has_computed_tags;
 use super::context::Reservation;
 use super::error::{Result, bail};
 use super::exec::{PlanStream, RowStream};
@@ -18,7 +17,7 @@ use super::rows;
 use super::select::{Annotations, StatementContext, prepare};
 use super::source::resolve_policy;
 use super::source::{DataSource, PolicyName};
-use copies::Collisions;
+use copies::CopyCheck;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
@@ -100,11 +99,9 @@ async fn write_rows<D: DataSource, W: PointWriter>(
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
     let mut charge = context.query.charge();
-    let (mut written, mut collisions) = (0i64, Collisions::new(statement, &plan, context));
-    let (alternatives, checks_tags) = (copies::alternatives(statement, &plan), has_computed_tags(statement));
+    let (mut written, mut copy) = (0i64, CopyCheck::new(statement, &plan, context));
     while let Some(mut batch) = stream.next_boxed().await? {
-        collisions.iter_mut().try_for_each(|it| it.check(&batch, &context.query))?;
-        alternatives.iter().for_each(|pair| copies::choose_alternative(&mut batch.columns, *pair));
+        copy.iter_mut().try_for_each(|it| it.check_rows(&batch, &context.query))?;
         let tag_columns = batch.columns.split_off(fields.len());
         let measurement = match &target.measurement.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),
@@ -138,9 +135,6 @@ async fn write_rows<D: DataSource, W: PointWriter>(
                 tags.push((name.clone().into_bytes(), value));
             }
             tags.sort();
-            if checks_tags {
-                copies::check_tags(&tags)?;
-            }
             let columns: Vec<Column> =
                 batch.columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
             let (destination, measurement, times) = (&destination, &measurement, &batch.times[rows]);
@@ -152,6 +146,9 @@ async fn write_rows<D: DataSource, W: PointWriter>(
                 fields: &fields,
                 columns: &columns,
             };
+            if copy.is_some() {
+                CopyCheck::check_tags(&points)?;
+            }
             writer.write(points).await?;
         }
     }
@@ -261,27 +258,36 @@ mod tests {
         write(&mut source, "db", "", 1, "t v=1 1\nt v=true 604800000000000");
         let query = "mean(*) AS *, last(*) AS * INTO k FROM t WHERE time < 2w GROUP BY time(1w)";
         assert_eq!(written(&source, query, None), "k v=1 0|k v=Boolean(true) 604800000000000");
+        write(&mut source, "db", "", 1, "i,host=a v=1i 1\ni,host=a v=2 604800000000000\nj,host=a v=3i 1");
+        let query = "mean(*) AS * INTO k FROM i WHERE time < 2w GROUP BY time(1w) fill(previous)";
+        assert_eq!(written(&source, query, None), "k v=1 0|k v=2 604800000000000");
+        let query = "sum(i.v) * sum(j.v) AS x INTO k FROM i, j GROUP BY host AS h";
+        assert_eq!(written(&source, query, None), "k,h=a x=9 0");
     }
 
     #[test]
     fn renaming_fails_rather_than_lose_a_value() {
         let mut source = MemorySource::default();
         source.create_database("db");
-        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1\nn v=1i 1");
+        write(&mut source, "db", "", 1, "m,host=a,dc=x v=1 1\nm,host=a,dc=y v=2 1\nn v=1i 1\np v=9 1");
         write(&mut source, "db", "", 1, "t v=1 1\nt v=\"on\" 604800000000000");
         for (query, expected) in [
             ("v INTO k FROM m GROUP BY host AS h", "would get the same tags"),
             ("v INTO k FROM m GROUP BY host AS h LIMIT 9", "would get the same tags"),
-            ("* INTO k FROM m, n GROUP BY *, host AS h", "could overwrite each other"),
+            ("* INTO k FROM m, p GROUP BY *, host AS h", "could overwrite each other"),
             ("* INTO db..:MEASUREMENT FROM (SELECT v FROM m, n GROUP BY dc AS d)", "float and integer"),
             (
                 r"v INTO k FROM m GROUP BY CASE dc WHEN 'x' THEN 'c' ELSE 'c\\' END AS c",
                 "ends in a backslash",
             ),
             (r"sum(v) INTO k FROM m GROUP BY CASE dc WHEN 'x' THEN 'a\nb' END AS c", "has a newline"),
-            ("last(*) AS * INTO k FROM m, n", "could overwrite each other"),
+            ("last(*) AS * INTO k FROM m, p", "could overwrite each other"),
             ("last(*) AS * INTO db..:MEASUREMENT FROM m, n GROUP BY * SLIMIT 9", "float and integer"),
             ("last(*) AS * INTO k FROM t WHERE time < 2w GROUP BY time(1w) fill(0)", "float and string"),
+            ("mean(*) INTO k FROM m, p GROUP BY host AS h", "could overwrite each other"),
+            ("* INTO k FROM (SELECT mean(*) AS * FROM m GROUP BY *)", "would get the same tags"),
+            ("count(*) AS * INTO k FROM t", "would get two values"),
+            ("last(*) INTO k FROM t GROUP BY host AS h", "float and string"),
             ("last(*) AS * INTO k FROM (SELECT * FROM t)", "float and string"),
             ("* INTO k FROM (SELECT last(*) AS * FROM t)", "float and string"),
         ] {
