@@ -486,6 +486,21 @@ fn window_that_always_fails_blocks_no_older_one_and_stays_reported() {
 }
 
 #[test]
+fn value_that_cannot_be_stored_blocks_only_its_own_window() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    create_sum(&client, "time(1m), s AS k");
+    run_query_at(&client, "cq", 100 * MINUTE);
+    let text = |minute| if minute == 3 { r"C:\\" } else { "ok" };
+    let point = |minute| format!("m v=1,s=\"{}\" {}\n", text(minute), minute * MINUTE);
+    client.write("db=db", &String::from_iter((0..8).map(point)));
+    run_query_at(&client, "cq", 100 * MINUTE);
+    assert!(client.query("db", "SELECT count(sum) FROM n").contains("[[0,7]]"));
+    assert!(diagnostics(&client).contains("1970-01-01T00:03:00Z"), "{}", diagnostics(&client));
+}
+
+#[test]
 fn late_point_beyond_the_retention_of_the_target_is_not_retried() {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();

@@ -19,7 +19,7 @@ pub(super) struct Pass {
     /// The pending windows that this pass has tried.
     tried: TimeRangeSet,
     has_failed_windows: bool,
-    /// Set after a statement has exceeded a query limit.
+    /// Set after a statement over many windows has failed.
     windows_max: Option<i64>,
     is_unfinished: bool,
     /// Whether the next round continues the pass. After a failure, it waits until the query is due.

@@ -78,7 +78,7 @@ impl Service {
                     );
                 }
                 Err(error) => {
-                    match job.definition.smaller_size(part).filter(|_| exceeds_limit(&error)) {
+                    match job.definition.smaller_size(part).filter(|_| depends_on_windows(&error)) {
                         Some(windows) => progress.pass.limit_windows(windows),
                         None => {
                             progress.pass.record_failure(to_retry);
@@ -269,17 +269,19 @@ impl Service {
     }
 }
 
-/// Returns whether a statement over fewer windows may succeed.
-fn exceeds_limit(error: &QueryError) -> bool {
-    matches!(
-        error,
-        QueryError::TooManySeries { .. }
-            | QueryError::TooManyBuckets { .. }
-            | QueryError::TooManyPoints { .. }
-            | QueryError::MemoryLimitExceeded { .. }
-            | QueryError::Timeout
-            | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
-    )
+/// Returns whether a statement over fewer windows may succeed. It may fit a limit, or avoid a bad value.
+fn depends_on_windows(error: &QueryError) -> bool {
+    !error.is_not_found()
+        && matches!(
+            error,
+            QueryError::Statement(_)
+                | QueryError::TooManySeries { .. }
+                | QueryError::TooManyBuckets { .. }
+                | QueryError::TooManyPoints { .. }
+                | QueryError::MemoryLimitExceeded { .. }
+                | QueryError::Timeout
+                | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
+        )
 }
 
 /// Extracts the number of written points from the result of a `SELECT INTO`.

@@ -250,7 +250,7 @@ impl Definition {
         TimeRange::new(start.max(range.start), range.end)
     }
 
-    /// Returns the number of windows to try after a statement over `range` has exceeded a limit, or `None` if
+    /// Returns the number of windows to try after a statement over `range` has failed, or `None` if
     /// it was no larger than a scheduled run. Splitting such a run could change its results, for example
     /// those of `cumulative_sum` or `fill`.
     pub(crate) fn smaller_size(&self, range: TimeRange) -> Option<i64> {
