@@ -79,7 +79,7 @@ impl Scope<'_> {
             return self.bind_in_where(reference, kind).await.map(Typed::column);
         }
         if cast.is_none() {
-            self.check_copied(name, member)?;
+            self.check_copied(name, in_range, role)?;
         }
         // The type of an earlier range must not hide the current values.
         if cast.is_none()

@@ -6,7 +6,7 @@ use super::expr::{Position, exact_type};
 use super::names::Role;
 use super::scope::{Scope, contains};
 use super::tree::{BoundSelect, ComputedTag, Relation, SeriesKey, Typed};
-use super::types::Type;
+use super::types::{Type, Types};
 use crate::compile::columns::field_name;
 use crate::compile::walk::{as_name, references};
 use crate::error::{Result, bail};
@@ -53,15 +53,15 @@ impl Scope<'_> {
             && self.sources.len() == 1
     }
 
-    /// Fails if a copy would read a field in only one of its types.
-    pub(super) fn check_copied(&self, name: &str, member: Option<usize>) -> Result<()> {
-        if !self.levels().any(|it| it.select.is_copy) {
-            return Ok(());
-        }
-        let types = self.types_in_range(name, member).filter(Type::is_field);
-        // Only an aggregate of one measurement may read integers as floats.
-        let is_exact = self.select.is_raw || (member.is_none() && self.sources.len() > 1);
-        let types = if is_exact { Vec::from_iter(types.iter()) } else { types.distinct_fields() };
+    /// Fails if a copy would read a field in only one of its `types`.
+    pub(super) fn check_copied(&self, name: &str, types: Types, role: Role) -> Result<()> {
+        let is_copy = self.levels().any(|it| it.select.is_copy);
+        let types = types.filter(|it| is_copy && it.is_field());
+        let types = match role {
+            // Arithmetic may read integers as floats, but a selected value must stay exact.
+            Role::Argument(function) if !function.is_selector() => types.distinct_fields(),
+            _ => Vec::from_iter(types.iter()),
+        };
         if let [first, second, ..] = types[..] {
             bail!(
                 "INTO stopped, because {name} has the types {} and {}; copy their time ranges or \

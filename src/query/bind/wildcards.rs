@@ -137,8 +137,9 @@ impl<'a> Scope<'a> {
             };
             if role.accepts(kind) && !is_excluded {
                 let expr = with_innermost(field.expr.clone(), var);
-                if !self.reads_each_type() {
-                    self.check_copied(name, None)?;
+                if self.levels().any(|it| it.select.is_copy) {
+                    let is_read_here = |it: Type| it.is_convertible(kind) || !self.reads_each_type();
+                    self.check_copied(name, self.types_in_range(name, None).filter(is_read_here), role)?;
                 }
                 let kept_name = remaining.pop().map(|(name, _)| name);
                 out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });

@@ -261,6 +261,7 @@ mod tests {
         write(&mut source, "db", "", 1, "i,host=a v=1i 1\ni,host=a v=2 604800000000000\nj,host=a v=3i 1");
         let query = "mean(*) AS * INTO k FROM i WHERE time < 2w GROUP BY time(1w) fill(previous)";
         assert_eq!(written(&source, query, None), "k v=1 0|k v=2 604800000000000");
+        assert!(written(&source, "last(*) AS * INTO k FROM i", None).contains("float and integer"));
         let query = "sum(i.v) * sum(j.v) AS x INTO k FROM i, j GROUP BY host AS h";
         assert_eq!(written(&source, query, None), "k,h=a x=9 0");
     }
