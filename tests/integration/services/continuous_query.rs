@@ -501,6 +501,33 @@ fn value_that_cannot_be_stored_blocks_only_its_own_window() {
 }
 
 #[test]
+fn retried_backlog_stores_what_the_scheduled_runs_would_have() {
+    for (resample, field, fill) in [
+        ("", "cumulative_sum(sum(v))", "none"),
+        ("RESAMPLE FOR 3m", "sum(sparse)", "previous"),
+        ("RESAMPLE FOR 3m", "sum(sparse)", "linear"),
+        ("RESAMPLE FOR 3m", "moving_average(sum(v), 3)", "none"),
+    ] {
+        let node = Node::start(MANUAL_RUNS);
+        let client = node.client();
+        client.query("", "CREATE DATABASE db");
+        let sparse = |minute| if minute % 2 == 0 { format!(",sparse={minute}") } else { String::new() };
+        let point = |minute: i64| format!("m v={minute}{} {}\n", sparse(minute), minute * MINUTE);
+        client.write("db=db", &String::from_iter((0..30).map(point)));
+        client.write("db=db", "retried x=true 0");
+        for name in ["timely", "retried"] {
+            let select = format!("SELECT {field} AS x INTO {name} FROM m GROUP BY time(1m) fill({fill})");
+            client.query("", &format!("CREATE CONTINUOUS QUERY {name} ON db {resample} BEGIN {select} END"));
+            (10..22).for_each(|minute| run_query_at(&client, name, minute * MINUTE));
+        }
+        assert!(diagnostics(&client).contains("conflict"), "{}", diagnostics(&client));
+        client.query("db", "DROP MEASUREMENT retried");
+        run_query_at(&client, "retried", 21 * MINUTE);
+        assert_eq!(windows(&client, "retried"), windows(&client, "timely"), "{field} fill({fill})");
+    }
+}
+
+#[test]
 fn late_point_beyond_the_retention_of_the_target_is_not_retried() {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();

@@ -242,7 +242,8 @@ mod tests {
         while progress.is_catching_up() {
             progress.hold(false, &definition, &meta);
             assert_eq!(progress.all_ranges().as_slice(), [TimeRange::new(start, end)]);
-            let (part, finished) = progress.next_statement(TimeRange::new(start, end), &definition);
+            let step = progress.next_statement(TimeRange::new(start, end), &definition);
+            let (part, finished) = (step.range, step.finished);
             assert_eq!(progress.kept_ranges(part, &definition, &meta), [part]);
             progress.remove_computed(finished);
             (progress, end) = (change_leader(&mut meta, &progress), part.start);

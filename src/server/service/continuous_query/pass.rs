@@ -14,15 +14,25 @@ const WINDOWS_MAX: i64 = 1_000;
 /// The delay before the next pass if a replica was stale, unless the query is due earlier.
 const STALE_RETRY_NS: i64 = 10_000_000_000;
 
+/// The windows of one statement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Step {
+    pub range: TimeRange,
+    /// The part of `range` that no other statement needs to compute.
+    pub finished: TimeRange,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pass {
     /// The pending windows that this pass has tried.
     tried: TimeRangeSet,
+    /// The windows of the statements to retry. They stay pending even if another statement computes them.
+    held: TimeRangeSet,
     has_failed_windows: bool,
     /// Set after a statement over many windows has failed.
     windows_max: Option<i64>,
     is_unfinished: bool,
-    /// Whether the next round continues the pass. After a failure, it waits until the query is due.
+    /// Whether the next round continues the pass. If nothing succeeded, it waits until the query is due.
     has_backlog: bool,
     /// When to retry after a stale read, in wall-clock nanoseconds.
     retry_at: Option<i64>,
@@ -65,8 +75,8 @@ impl Pass {
         self.windows_max.unwrap_or(WINDOWS_MAX)
     }
 
-    pub(super) fn record_stale_read(&mut self, range: TimeRange, now: i64) {
-        self.tried.add(range);
+    pub(super) fn record_stale_read(&mut self, step: Step, now: i64) {
+        self.postpone(step);
         self.retry_at = Some(now.saturating_add(STALE_RETRY_NS));
     }
 
@@ -74,8 +84,28 @@ impl Pass {
         self.windows_max = Some(windows);
     }
 
-    pub(super) fn record_failure(&mut self, range: TimeRange) {
-        self.tried.add(range);
+    pub(super) fn record_failure(&mut self, step: Step) {
+        self.postpone(step);
         self.has_failed_windows = true;
+    }
+
+    fn postpone(&mut self, step: Step) {
+        self.tried.add(step.finished);
+        self.held.add(step.range);
+    }
+
+    /// Returns the finished windows that no retry needs.
+    pub(super) fn record_success(&mut self, step: Step) -> TimeRangeSet {
+        let mut done = TimeRangeSet::new(&[step.finished]);
+        for held in self.held.as_slice().iter().filter(|held| held.overlaps(&step.finished)) {
+            self.tried.add(held.intersect(&step.finished));
+            done.remove(*held);
+        }
+        done
+    }
+
+    /// Lets a scheduled run cover all of its windows.
+    pub(super) fn reopen(&mut self, range: TimeRange) {
+        self.tried.remove(range);
     }
 }

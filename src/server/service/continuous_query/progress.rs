@@ -11,7 +11,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{CatchUp, ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
 
 use super::QueryKey;
-use super::pass::Pass;
+use super::pass::{Pass, Step};
 use super::schedule::{Definition, QualifiedMeasurement};
 use crate::cores::{LatePointRanges, Now};
 use crate::write::late_points::TimeRangeSet;
@@ -99,6 +99,7 @@ impl Progress {
     pub(super) fn schedule(&mut self, range: TimeRange) {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
+        self.pass.reopen(range);
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.
@@ -108,18 +109,26 @@ impl Progress {
         ranges
     }
 
-    /// Returns the windows of the next statement for `range`, and those of them that it finishes.
+    /// Returns the next statement for `range`.
     ///
     /// A rewind repeats the original runs in their order. One statement over all of them would change stored
-    /// results, such as those of `cumulative_sum` or `fill`. A catch-up does so if the results depend on
+    /// results, such as those of `cumulative_sum` or `fill`. Any backlog does so if the results depend on
     /// where a statement starts.
-    pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> (TimeRange, TimeRange) {
+    pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> Step {
         let has_warm_up = definition.warm_up_start(range.start) < range.start;
-        if let Some(last_run) = self.last_run.filter(|_| self.repeats_runs(definition) && !has_warm_up) {
-            return definition.oldest_run(range, last_run);
+        let repeats = self.repeats_runs(definition)
+            || !definition.recomputes_late_points() && definition.smaller_size(range).is_some();
+        if let Some(last_run) = self.last_run.filter(|_| repeats && !has_warm_up) {
+            let (range, finished) = definition.oldest_run(range, last_run);
+            return Step { range, finished };
         }
-        let part = definition.newest_part(range, self.pass.windows_max());
-        (part, part)
+        let finished = definition.newest_part(range, self.pass.windows_max());
+        let pending = self.all_ranges().as_slice().iter().copied().find(|it| it.overlaps(&range));
+        let first = definition.widen(pending.unwrap_or(range)).start.min(range.start);
+        Step {
+            range: TimeRange::new(definition.overlap_start(finished.start).max(first), range.end),
+            finished,
+        }
     }
 
     pub(super) fn repeats_runs(&self, definition: &Definition) -> bool {

@@ -49,7 +49,7 @@ impl Service {
             progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.pass.begin_run();
-        let mut failed_ranges = 0;
+        let (mut failed_ranges, mut has_succeeded) = (0, false);
         let runtime = self.cores.runtime().clone();
         let deadline =
             (!progress.missed_ranges().is_empty()).then(|| runtime.monotonic_ns() + CATCH_UP_RUN_NS);
@@ -58,19 +58,19 @@ impl Service {
                 break;
             }
             let Some(range) = self.prune_and_pick_range(job) else { break };
-            let (part, finished) = self.progress[&job.key].next_statement(range, &job.definition);
-            let Some(result) = self.compute(job, range, part, now).await else { continue };
+            let step = self.progress[&job.key].next_statement(range, &job.definition);
+            let Some(result) = self.compute(job, step.range, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
-            // A retry needs the windows before `part` if they are its warm-up.
-            let to_retry = if job.definition.warm_up_start(part.start) < part.start { range } else { part };
             match result {
                 Ok(Outcome::Current { filled }) => {
-                    progress.remove_computed(finished);
+                    has_succeeded = true;
+                    let done = progress.pass.record_success(step);
+                    done.as_slice().iter().for_each(|range| progress.remove_computed(*range));
                     progress.release(&filled);
                 }
                 Ok(Outcome::Stale) => {
-                    progress.scheduled_ranges.remove(part);
-                    progress.pass.record_stale_read(to_retry, now);
+                    progress.scheduled_ranges.remove(step.finished);
+                    progress.pass.record_stale_read(step, now);
                     tracing::info!(
                         name = %job.key.1,
                         database = %job.database,
@@ -78,10 +78,13 @@ impl Service {
                     );
                 }
                 Err(error) => {
-                    match job.definition.smaller_size(part).filter(|_| depends_on_windows(&error)) {
+                    let size = job.definition.smaller_size(step.finished);
+                    match size
+                        .filter(|size| *size < progress.pass.windows_max() && depends_on_windows(&error))
+                    {
                         Some(windows) => progress.pass.limit_windows(windows),
                         None => {
-                            progress.pass.record_failure(to_retry);
+                            progress.pass.record_failure(step);
                             failed_ranges += 1;
                         }
                     }
@@ -93,27 +96,18 @@ impl Service {
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.end_run(failed_ranges > 0);
+            progress.end_run(failed_ranges > 0 && !has_succeeded);
             progress.record_attempt(failed_ranges > 0, runtime.monotonic_ns());
         }
     }
 
-    /// Computes `part` of `range`. Returns `None` if a delete has canceled a window.
+    /// Computes `part`. Returns `None` if a delete has canceled a window.
     ///
     /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
     /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
-    async fn compute(
-        &self,
-        job: &Job,
-        range: TimeRange,
-        part: TimeRange,
-        now: i64,
-    ) -> Option<Result<Outcome, QueryError>> {
+    async fn compute(&self, job: &Job, part: TimeRange, now: i64) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
-            // Overlap consecutive statements, because a function such as `moving_average` produces no result
-            // for the first windows of a statement (its warm-up).
-            let start = job.definition.warm_up_start(part.start).max(range.start);
-            match self.execute(job, TimeRange::new(start, part.end), now, true).await {
+            match self.execute(job, part, now, true).await {
                 Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
                 result => return result.map(|filled| Outcome::Current { filled }),
             }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{
-    BinaryOp, Expr, Measurement, MeasurementName, SelectStatement, Source, Statement,
+    BinaryOp, Expr, Fill, Measurement, MeasurementName, SelectStatement, Source, Statement,
 };
 use tidemark_influxql::duration::DAY;
 use tidemark_influxql::parse_statement;
@@ -221,6 +221,13 @@ impl Definition {
         (0..warm_up).fold(start, |start, _| self.windows.start_of(start.saturating_sub(1)))
     }
 
+    /// Like [`Self::warm_up_start`], but also covers the windows from which a scheduled run fills gaps.
+    pub(super) fn overlap_start(&self, start: i64) -> i64 {
+        let run_start = self.range_start(self.windows.bounds(start).1);
+        let needs_run = self.history.is_some() && fills_from_neighbors(&self.select);
+        self.warm_up_start(start).min(if needs_run { run_start } else { start })
+    }
+
     /// Returns the window boundary that is `count` windows after `boundary`.
     fn windows_after(&self, boundary: i64, count: u64) -> i64 {
         (0..count).fold(boundary, |boundary, _| self.windows.bounds(boundary).1)
@@ -331,6 +338,10 @@ fn collect_sources(select: &SelectStatement, sources: &mut Vec<QualifiedMeasurem
             Source::Subquery(inner) => collect_sources(inner, sources),
         }
     }
+}
+
+fn fills_from_neighbors(select: &SelectStatement) -> bool {
+    matches!(select.fill, Fill::Previous | Fill::Linear) || select.subqueries().any(fills_from_neighbors)
 }
 
 #[cfg(test)]
