@@ -66,7 +66,7 @@ fn checks_fail_only_while_the_majority_is_lost() {
     assert!(third.log().contains("a node is unreachable") && !third.log().contains("cluster recover"));
 
     second.restart();
-    for message in ["a problem has ended", "a leader was elected"] {
+    for message in ["a problem has ended: regained contact with a majority", "a leader was elected"] {
         wait_for_log(&third, message);
     }
     wait_until("the checks pass", || checks(&third) == [200; 3]);

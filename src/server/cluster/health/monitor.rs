@@ -73,7 +73,15 @@ impl Event<'_> {
                     Severity::Warning => tracing::warn!(kind, nodes, cause, next_step, "{title}"),
                 }
             }
-            Self::Ended(kind, nodes) => tracing::info!(kind, nodes, "a problem has ended"),
+            Self::Ended(kind, nodes) => {
+                // Log alerts that were written for release 0.1.2 clear on these texts.
+                let title = match Kind::from_name(&kind) {
+                    Some(Kind::NodeUnreachable) => ": a node is reachable again",
+                    Some(Kind::NoMajority) => ": regained contact with a majority of the voters",
+                    _ => "",
+                };
+                tracing::info!(kind, nodes, "a problem has ended{title}");
+            }
         }
     }
 }
