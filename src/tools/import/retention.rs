@@ -29,7 +29,7 @@ pub(super) fn plan_pause(
     for database in &mut schema.databases {
         for policy in database.policies.iter_mut().filter(|policy| policy.duration != 0) {
             match meta.retention_policy(&database.name, &policy.name) {
-                Some(existing) if progress.paused.contains(&existing.id.0) => {}
+                Some(existing) if existing.duration == 0 && progress.paused.contains(&existing.id.0) => {}
                 None if pause => progress.planned.push((database.name.clone(), policy.name.clone())),
                 _ => continue,
             }
