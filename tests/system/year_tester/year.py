@@ -39,6 +39,7 @@ check-interval = "1s"
 [anti-entropy]
 enabled = true
 """
+REMEMBERED_PROPOSALS = 4096
 # No shard group starts or expires for the next 50 minutes.
 EVENING = 23 * HOUR + 10 * 60
 
@@ -87,6 +88,14 @@ class Year:
                 f"REPLICATION {min(2, len(self._nodes))} SHARD DURATION {policy.group}s"
             )
         self._execute(f"CREATE CONTINUOUS QUERY sums ON db BEGIN {CONTINUOUS_QUERY} END")
+        if len(self._nodes) > 1:
+            self._fill_raft_history()
+
+    def _fill_raft_history(self) -> None:
+        """These bounded buffers would otherwise fill over twenty months, and look like a leak."""
+        changes = [f"ALTER RETENTION POLICY {name} ON db DEFAULT" for name in (DAILY.name, "autogen")]
+        for _ in range(REMEMBERED_PROPOSALS // 64):
+            self._execute(";".join(changes * 32))
 
     def _run_month(self, month: int) -> None:
         self._run_day(month)
