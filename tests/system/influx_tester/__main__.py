@@ -72,6 +72,9 @@ class Run(suite.Run):  # type: ignore[misc]
     def differs(self, query: Select | str, params: Params) -> str | None:
         text = suite.text(query)
         expected, actual = (list(server.query(text, params)) for server in (self.a, self.b))
+        if os.environ.get("DOWN") and "add ::tag if it is a tag" in str(actual):
+            accepted.update(["a delete needs ::tag while a node is down"])
+            actual = list(self.b.query(re.sub(r'" (?=[!=][=~]? )', '"::tag ', text), params))
         if re.fullmatch(r'SELECT ("[^"]+") FROM .* ORDER BY \1', text):
             return self.sorted_differs(text)
         self.correct(query, series_of(expected[1]), series_of(actual[1]))
