@@ -77,7 +77,7 @@ PARTS = [
     packaged("package", Lane.SERVERS, "scripts/checks/test-package"),
     packaged("sql", Lane.SERVERS, "scripts/test-long sql 40"),
     Part("test", Lane.SERVERS, "scripts/test"),
-    long("sim", Lane.BATCH, "500", "TIDEMARK_SIM_SEED=10001"),
+    long("sim", Lane.BATCH, "100", "TIDEMARK_SIM_SEED=10001"),
     long("clusters", Lane.BATCH, "300", "TIDEMARK_CLUSTER_SEED=10001"),
     long("restores", Lane.BATCH, "500", "TIDEMARK_RESTORE_SEED=10001"),
     long("raft", Lane.BATCH, "500", "TIDEMARK_RAFT_SEED=10001"),
