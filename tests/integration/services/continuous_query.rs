@@ -528,6 +528,19 @@ fn retried_backlog_stores_what_the_scheduled_runs_would_have() {
 }
 
 #[test]
+fn failed_runs_of_a_cumulative_sum_delay_no_later_run() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH SHARD DURATION 1h");
+    client.write("db=db", "n x=true 0");
+    client.write("db=db", &String::from_iter((56..63).map(|minute| format!("m v=1 {}\n", minute * MINUTE))));
+    create_query(&client, "SELECT cumulative_sum(sum(v)) AS x INTO n FROM m GROUP BY time(1m)");
+    (57..64).for_each(|minute| run_query_at(&client, "cq", minute * MINUTE));
+    let stored = client.query("db", "SELECT count(x), max(x) FROM n WHERE time >= 1h");
+    assert!(stored.contains(",3,1]]"), "{stored}");
+}
+
+#[test]
 fn late_point_beyond_the_retention_of_the_target_is_not_retried() {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();

@@ -37,6 +37,8 @@ pub(super) struct Progress {
     /// data has expired, because otherwise a window as long as the retention period would never be computed.
     /// Not persisted.
     pub scheduled_ranges: TimeRangeSet,
+    /// The range that was scheduled last, until the end of its round. Not persisted.
+    pub due_range: Option<TimeRange>,
     /// The windows to recompute because a replica stored a late row, with the row's version.
     pub replica_ranges: VersionedRanges,
     /// The error of the last statement that failed, or empty if all windows have been computed since.
@@ -100,6 +102,15 @@ impl Progress {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
         self.pass.reopen(range);
+        self.due_range = Some(range);
+    }
+
+    /// Returns the run that is due, if it waits for a backlog that is being repeated in order.
+    pub(super) fn take_delayed_run(&mut self, definition: &Definition) -> Option<TimeRange> {
+        let due = self.due_range.take().filter(|due| !due.is_empty())?;
+        let is_waiting = self.untried_ranges().as_slice().iter().any(|it| it.intersect(&due) == due);
+        let is_in_order = !definition.recomputes_late_points() && !self.repeats_runs(definition);
+        (is_waiting && is_in_order && definition.smaller_size(due).is_none()).then_some(due)
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.

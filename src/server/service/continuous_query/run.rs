@@ -95,6 +95,12 @@ impl Service {
                 }
             }
         }
+        // Old failures must not delay current results. The windows stay pending for the earlier runs.
+        if let Some(due) = self.progress.get_mut(&job.key).and_then(|it| it.take_delayed_run(&job.definition))
+            && let Some(Err(error)) = Box::pin(self.compute(job, due, now)).await
+        {
+            self.record_failure(&job.key, &job.database, error.to_string());
+        }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.end_run(failed_ranges > 0 && !has_succeeded);
             progress.record_attempt(failed_ranges > 0, runtime.monotonic_ns());
