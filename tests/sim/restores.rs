@@ -29,6 +29,9 @@ const TIMES: i64 = 40;
 /// Covers several rounds of rebuilds and merges.
 const CONVERGENCE_SECONDS: u64 = 600;
 
+/// A response without a warning has what a reachable owner has held for this long. See docs/guarantees.md.
+const VISIBLE_AFTER_NS: u64 = 5_000_000_000;
+
 struct Scenario {
     world: Rc<World>,
     shard: ShardRef,
@@ -37,6 +40,8 @@ struct Scenario {
     allowed: BTreeMap<i64, BTreeSet<Option<i64>>>,
     /// For each timestamp, the last step that began to change it.
     last_changes: BTreeMap<i64, i64>,
+    /// For each node, the last step that rolled it back.
+    last_rollbacks: [Option<i64>; NODES],
     steps: Vec<String>,
 }
 
@@ -59,6 +64,8 @@ struct Restore {
     remaining: Vec<usize>,
     reaches_all: bool,
     position: Option<ImportPosition>,
+    /// Until this time, queries may miss its points even if the sender has finished.
+    visible_ns: u64,
 }
 
 impl Restore {
@@ -87,6 +94,7 @@ impl Scenario {
             shard,
             allowed,
             last_changes: BTreeMap::new(),
+            last_rollbacks: [None; NODES],
             steps: Vec::new(),
         }
     }
@@ -119,19 +127,40 @@ impl Scenario {
         };
         let remaining = reached.iter().rev().copied().collect();
         let reaches_all = reached.len() == self.owners.len();
-        Restore { times, value, sender, remaining, reaches_all, position: None }
+        Restore { times, value, sender, remaining, reaches_all, position: None, visible_ns: 0 }
     }
 
     /// Sends a restore to its next owner. Returns whether another one remains.
     async fn continue_restore(&mut self, restore: &mut Restore) -> bool {
         let Some(owner) = restore.remaining.pop() else { return false };
         let mut is_complete = self.install(restore, owner).await;
+        // If the first owner lost the only copy, it had nothing to compare with when it started, and finds
+        // out by polling. Later tools notice the loss when they complete the import.
+        if restore.sender == Sender::PreviousRelease
+            && owner == self.owners[1]
+            && self.last_rollbacks[self.owners[0]] > Some(restore.value)
+        {
+            restore.visible_ns = self.world.simulation.now_ns() + VISIBLE_AFTER_NS;
+        }
         let has_more = is_complete && !restore.remaining.is_empty();
         is_complete &= restore.reaches_all && !has_more;
         for owner in self.owners.iter().filter(|_| restore.sender != Sender::PreviousRelease) {
             let request = FileRequest::CompleteImport { shard: self.shard, import_id: restore.import_id() };
             is_complete = is_complete && self.send(*owner, request).await == Some(encode(&true));
         }
+        while is_complete && self.world.simulation.now_ns() < restore.visible_ns {
+            self.allow(restore, false);
+            self.check().await;
+            let left =
+                Duration::from_nanos(restore.visible_ns.saturating_sub(self.world.simulation.now_ns()));
+            self.world.simulation.runtime().sleep(left.min(Duration::from_secs(1))).await;
+        }
+        self.allow(restore, is_complete);
+        has_more
+    }
+
+    /// Allows the values of a restore. A complete one also rules out what it replaces.
+    fn allow(&mut self, restore: &Restore, is_complete: bool) {
         let replace = restore.sender == Sender::Restore { replace: true };
         for (time, allowed) in self.allowed.range_mut(restore.times.clone()) {
             // A change that overlaps the restore may come before or after it.
@@ -143,7 +172,6 @@ impl Scenario {
                 allowed.insert(Some(restore.value));
             }
         }
-        has_more
     }
 
     /// Returns whether the owner has added the file.
@@ -186,11 +214,12 @@ impl Scenario {
 
     /// Restarts a node, with the data and WAL directories of `snapshot` if there is one.
     async fn restart(&mut self, index: usize, snapshot: Option<&SimDisk>) {
-        self.begin(format!("restart {index}, rolled back: {}", snapshot.is_some()));
+        let step = self.begin(format!("restart {index}, rolled back: {}", snapshot.is_some()));
         self.world.kill(index, true);
         if let Some(snapshot) = snapshot {
             let disk = self.world.disk(index).with_paths_from(snapshot, |path| !path.starts_with("journal"));
             self.world.set_disk(index, disk);
+            self.last_rollbacks[index] = Some(step);
         }
         self.world.start(index, 1).await.expect("failed to start the node");
     }
@@ -312,6 +341,29 @@ fn interrupted_restore_does_not_hide_the_loss_of_a_complete_one() {
         sleep(&scenario.world, 40).await;
         assert!(scenario.check().await);
     });
+}
+
+#[test]
+fn restore_that_its_first_owner_lost_is_repaired_and_only_old_tools_report_success() {
+    let check = |sender: Sender, is_complete: bool| {
+        simulate_cluster(async move |world| {
+            let mut scenario = Scenario::start(world, 2).await;
+            let owners = scenario.owners.clone();
+            let snapshot = scenario.world.disk(owners[0]).durable_copy();
+            let mut restore = Restore { sender, ..scenario.begin_restore(1..10, &owners, false) };
+            assert!(scenario.continue_restore(&mut restore).await);
+            scenario.restart(owners[0], Some(&snapshot)).await;
+            sleep(&scenario.world, 5).await;
+            scenario.continue_restore(&mut restore).await;
+            assert_eq!(!scenario.allowed[&1].contains(&None), is_complete);
+            scenario.check().await;
+            scenario.check_convergence().await;
+        });
+    };
+    check(Sender::PreviousRelease, true);
+    check(Sender::Import, false);
+    check(Sender::Restore { replace: false }, false);
+    check(Sender::Restore { replace: true }, false);
 }
 
 #[test]
