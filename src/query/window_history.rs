@@ -87,6 +87,28 @@ impl History {
     }
 }
 
+/// Returns the number of windows after its time range to which a statement can write.
+pub fn forecast_windows(select: &SelectStatement) -> i64 {
+    let mut windows = 0;
+    for field in &select.fields {
+        field.expr.walk(&mut |expr| {
+            if let Expr::Call(call) = expr
+                && let Some(Function::HoltWinters | Function::HoltWintersWithFit) =
+                    Function::named(&call.name)
+                && let Some(Expr::Integer(count)) = call.args.get(1)
+            {
+                windows = windows.max(*count);
+            }
+        });
+    }
+    windows
+}
+
+/// Returns whether the statement or a subquery has `LIMIT` or `OFFSET`.
+pub fn limits_rows(select: &SelectStatement) -> bool {
+    select.limit > 0 || select.offset > 0 || select.subqueries().any(limits_rows)
+}
+
 /// Returns whether the continuous query `reader` may read the results of `writer`, but is not recomputed if
 /// they are late. The measurements of both must be fully qualified.
 pub fn ignores_late_results(reader: &SelectStatement, writer: &SelectStatement) -> bool {

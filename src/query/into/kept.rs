@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::{Bitmap, TimeRange};
+use tidemark_engine::model::{Bitmap, Column, TimeRange};
 use tidemark_influxql::ast::{
     BinaryOp, DataType, Dimension, Expr, Field, Measurement, MeasurementName, SelectStatement, Source,
     VarRef, WildcardKind,
@@ -33,13 +33,15 @@ const ENTRY_BYTES: usize = 40;
 #[derive(Debug)]
 pub struct KeptWindows {
     ranges: Vec<TimeRange>,
+    /// From this time on, the statement does not even add results.
+    end: Option<i64>,
     /// The start of each such window for which the statement had a row, and whether it kept any result.
     visited: RefCell<BTreeMap<i64, bool>>,
 }
 
 impl KeptWindows {
-    pub fn new(ranges: Vec<TimeRange>) -> Self {
-        Self { ranges, visited: RefCell::default() }
+    pub fn new(ranges: Vec<TimeRange>, end: Option<i64>) -> Self {
+        Self { ranges, end, visited: RefCell::default() }
     }
 
     pub fn has_kept_results(&self) -> bool {
@@ -82,7 +84,9 @@ impl<'a> KeptFilter<'a> {
         source: &D,
         context: &StatementContext,
     ) -> Result<()> {
-        if self.series.replace(Rc::clone(&batch.series)).as_ref() != Some(&batch.series) {
+        if !self.kept.ranges.is_empty()
+            && self.series.replace(Rc::clone(&batch.series)).as_ref() != Some(&batch.series)
+        {
             // The lookup does not count toward the statement's limit on points.
             let context =
                 StatementContext { now: context.now, query: context.query.for_lookup(), wants_advice: false };
@@ -152,14 +156,20 @@ impl<'a> KeptFilter<'a> {
 
     fn remove_stored(&self, batch: &mut RowBatch) {
         let (mut visited, rows) = (self.kept.visited.borrow_mut(), batch.times.len());
+        let remove = |column: &mut Column, row| {
+            column.present.get_or_insert_with(|| Bitmap::filled(rows, true)).set(row, false)
+        };
         for (row, time) in batch.times.iter().enumerate() {
+            if self.kept.end.is_some_and(|end| *time >= end) {
+                batch.columns.iter_mut().for_each(|column| remove(column, row));
+            }
             if !self.kept.ranges.iter().any(|range| (range.start..range.end).contains(time)) {
                 continue;
             }
             let window = self.plan.windows.start_of(*time);
             for (at, column) in batch.columns.iter_mut().enumerate() {
                 if self.stored.contains(&(window, at)) {
-                    column.present.get_or_insert_with(|| Bitmap::filled(rows, true)).set(row, false);
+                    remove(column, row);
                     visited.insert(window, true);
                 } else if column.is_present(row) {
                     visited.entry(window).or_default();

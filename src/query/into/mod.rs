@@ -314,7 +314,7 @@ mod tests {
             ),
             ("top(v, host, 1)", "", "k,host=a top=3 11|k,host=a top=4 21", &[10]),
         ] {
-            let kept = KeptWindows::new(vec![TimeRange::new(0, 20)]);
+            let kept = KeptWindows::new(vec![TimeRange::new(0, 20)], None);
             let query =
                 format!("{fields} INTO k FROM m WHERE time >= 0 AND time < 30 GROUP BY time(10ns){tags}");
             assert_eq!(written(&source, &query, Some(&kept)), expected, "{query}");

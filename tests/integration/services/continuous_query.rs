@@ -504,6 +504,7 @@ fn value_that_cannot_be_stored_blocks_only_its_own_window() {
 fn retried_backlog_stores_what_the_scheduled_runs_would_have() {
     for (resample, field, fill) in [
         ("", "cumulative_sum(sum(v))", "none"),
+        ("RESAMPLE FOR 3m", "cumulative_sum(sum(v))", "none"),
         ("RESAMPLE FOR 3m", "sum(sparse)", "previous"),
         ("RESAMPLE FOR 3m", "sum(sparse)", "linear"),
         ("RESAMPLE FOR 3m", "moving_average(sum(v), 3)", "none"),
@@ -524,6 +525,35 @@ fn retried_backlog_stores_what_the_scheduled_runs_would_have() {
         client.query("db", "DROP MEASUREMENT retried");
         run_query_at(&client, "retried", 21 * MINUTE);
         assert_eq!(windows(&client, "retried"), windows(&client, "timely"), "{field} fill({fill})");
+    }
+}
+
+#[test]
+fn retried_runs_do_not_replace_the_results_of_later_runs() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    for (field, clause) in [
+        ("cumulative_sum(sum(v))", ""),
+        ("cumulative_sum(sum(v))", "ORDER BY time DESC"),
+        ("exponential_moving_average(sum(v), 3)", ""),
+        ("sum(v)", "LIMIT 1"),
+    ] {
+        client.query("", "DROP DATABASE db; CREATE DATABASE db WITH SHARD DURATION 1h");
+        let point = |minute: i64| format!("m v={} {}\n", minute % 7, minute * MINUTE);
+        client.write("db=db", &String::from_iter((50..70).map(point)));
+        client.write("db=db", "retried x=true 0");
+        for name in ["timely", "retried"] {
+            let select = format!("SELECT {field} AS x INTO {name} FROM m GROUP BY time(1m) {clause}");
+            client.query(
+                "",
+                &format!("CREATE CONTINUOUS QUERY {name} ON db RESAMPLE FOR 3m BEGIN {select} END"),
+            );
+            (60..68).for_each(|minute| run_query_at(&client, name, minute * MINUTE));
+        }
+        assert!(diagnostics(&client).contains("conflict"), "{}", diagnostics(&client));
+        client.query("db", "DELETE FROM retried WHERE time < 1h");
+        run_query_at(&client, "retried", 67 * MINUTE);
+        assert_eq!(windows(&client, "retried"), windows(&client, "timely"), "{field} {clause}");
     }
 }
 

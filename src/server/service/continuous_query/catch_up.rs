@@ -242,7 +242,7 @@ mod tests {
         while progress.is_catching_up() {
             progress.hold(false, &definition, &meta);
             assert_eq!(progress.all_ranges().as_slice(), [TimeRange::new(start, end)]);
-            let step = progress.next_statement(TimeRange::new(start, end), &definition);
+            let step = progress.next_step(&definition).expect("no window is pending");
             let (part, finished) = (step.range, step.finished);
             assert_eq!(progress.kept_ranges(part, &definition, &meta), [part]);
             progress.remove_computed(finished);

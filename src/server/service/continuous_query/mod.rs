@@ -8,8 +8,8 @@
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
 //! 2. Send new watches (the source and progress of each query) to every core of every node, and collect the
 //!    time ranges that received late points since the previous round ([`late_reports`]).
-//! 3. Run the due queries, each after those that it reads ([`chains`]), newest windows first, in bounded
-//!    batches ([`run`]). A due query also covers its windows with late points and those that failed earlier.
+//! 3. Run the due queries, each after those that it reads ([`chains`]), in bounded batches ([`run`],
+//!    [`steps`]). A due query also covers its windows with late points and those that failed earlier.
 //!    A restored query computes the windows since its starting point ([`catch_up`]).
 //! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. Then
 //!    acknowledge the collected ranges, and the cores discard them.
@@ -33,6 +33,7 @@ mod progress;
 mod rewind;
 mod run;
 pub(crate) mod schedule;
+mod steps;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -345,11 +346,13 @@ impl Service {
                         let begun = TimeRange::new(due.start, begun_end);
                         progress.schedule(definition.newest_part(begun, CATCH_UP_WINDOWS_MAX));
                     }
+                    let newest = definition.range(run.max(definition.last_run(now)), now);
+                    progress.schedule_run(definition.newest_part(newest, CATCH_UP_WINDOWS_MAX));
                     progress.last_run = Some(definition.last_run(now));
                 }
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
                 if let Some(RunRequest { time, .. }) = request {
-                    progress.schedule(definition.range(*time, *time));
+                    progress.schedule_run(definition.range(*time, *time));
                     progress.release(&[definition.range(*time, *time)]);
                     progress.pass = Pass::default();
                 }

@@ -11,8 +11,9 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{CatchUp, ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
 
 use super::QueryKey;
-use super::pass::{Pass, Step};
+use super::pass::Pass;
 use super::schedule::{Definition, QualifiedMeasurement};
+use super::steps::Step;
 use crate::cores::{LatePointRanges, Now};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::versioned_ranges::VersionedRanges;
@@ -37,8 +38,10 @@ pub(super) struct Progress {
     /// data has expired, because otherwise a window as long as the retention period would never be computed.
     /// Not persisted.
     pub scheduled_ranges: TimeRangeSet,
-    /// The range that was scheduled last, until the end of its round. Not persisted.
-    pub due_range: Option<TimeRange>,
+    /// The range of the newest run, until it starts. Not persisted.
+    pub due_run: Option<TimeRange>,
+    /// The ranges of the pending runs that no later run has touched. Not persisted.
+    pub final_runs: Vec<TimeRange>,
     /// The windows to recompute because a replica stored a late row, with the row's version.
     pub replica_ranges: VersionedRanges,
     /// The error of the last statement that failed, or empty if all windows have been computed since.
@@ -102,15 +105,18 @@ impl Progress {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
         self.pass.reopen(range);
-        self.due_range = Some(range);
+        self.final_runs.retain(|run| self.pending_ranges.as_slice().contains(run) && !run.overlaps(&range));
     }
 
-    /// Returns the run that is due, if it waits for a backlog that is being repeated in order.
-    pub(super) fn take_delayed_run(&mut self, definition: &Definition) -> Option<TimeRange> {
-        let due = self.due_range.take().filter(|due| !due.is_empty())?;
-        let is_waiting = self.untried_ranges().as_slice().iter().any(|it| it.intersect(&due) == due);
-        let is_in_order = !definition.recomputes_late_points() && !self.repeats_runs(definition);
-        (is_waiting && is_in_order && definition.smaller_size(due).is_none()).then_some(due)
+    /// Schedules one run that is due or was requested.
+    pub(super) fn schedule_run(&mut self, range: TimeRange) {
+        self.schedule(range);
+        self.final_runs.push(range);
+        self.due_run = Some(range);
+    }
+
+    pub(super) fn record_success(&mut self, step: Step) {
+        self.pass.record_success(step).as_slice().iter().for_each(|range| self.remove_computed(*range));
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.
@@ -118,32 +124,6 @@ impl Progress {
         let mut ranges = self.all_ranges();
         self.pass.tried().iter().for_each(|range| ranges.remove(*range));
         ranges
-    }
-
-    /// Returns the next statement for `range`.
-    ///
-    /// A rewind repeats the original runs in their order. One statement over all of them would change stored
-    /// results, such as those of `cumulative_sum` or `fill`. Any backlog does so if the results depend on
-    /// where a statement starts.
-    pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> Step {
-        let has_warm_up = definition.warm_up_start(range.start) < range.start;
-        let repeats = self.repeats_runs(definition)
-            || !definition.recomputes_late_points() && definition.smaller_size(range).is_some();
-        if let Some(last_run) = self.last_run.filter(|_| repeats && !has_warm_up) {
-            let (range, finished) = definition.oldest_run(range, last_run);
-            return Step { range, finished };
-        }
-        let finished = definition.newest_part(range, self.pass.windows_max());
-        let pending = self.all_ranges().as_slice().iter().copied().find(|it| it.overlaps(&range));
-        let first = definition.widen(pending.unwrap_or(range)).start.min(range.start);
-        Step {
-            range: TimeRange::new(definition.overlap_start(finished.start).max(first), range.end),
-            finished,
-        }
-    }
-
-    pub(super) fn repeats_runs(&self, definition: &Definition) -> bool {
-        self.rewind.is_some() || !self.missed_ranges().is_empty() && !definition.recomputes_late_points()
     }
 
     pub(super) fn end_run(&mut self, has_failed: bool) {

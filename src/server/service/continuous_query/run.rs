@@ -12,6 +12,7 @@ use tidemark_query::error::QueryError;
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::{Cell, CollectingSink};
 
+use super::steps::Step;
 use super::{Job, Service};
 use crate::cores::counters;
 use crate::read::STALE_REPLICA_ERROR;
@@ -57,15 +58,13 @@ impl Service {
             if deadline.is_some_and(|deadline| runtime.monotonic_ns() > deadline) {
                 break;
             }
-            let Some(range) = self.prune_and_pick_range(job) else { break };
-            let step = self.progress[&job.key].next_statement(range, &job.definition);
-            let Some(result) = self.compute(job, step.range, now).await else { continue };
+            let Some(step) = self.prune_and_pick_step(job) else { break };
+            let Some(result) = self.compute(job, step, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
             match result {
                 Ok(Outcome::Current { filled }) => {
                     has_succeeded = true;
-                    let done = progress.pass.record_success(step);
-                    done.as_slice().iter().for_each(|range| progress.remove_computed(*range));
+                    progress.record_success(step);
                     progress.release(&filled);
                 }
                 Ok(Outcome::Stale) => {
@@ -95,40 +94,35 @@ impl Service {
                 }
             }
         }
-        // Old failures must not delay current results. The windows stay pending for the earlier runs.
-        if let Some(due) = self.progress.get_mut(&job.key).and_then(|it| it.take_delayed_run(&job.definition))
-            && let Some(Err(error)) = Box::pin(self.compute(job, due, now)).await
-        {
-            self.record_failure(&job.key, &job.database, error.to_string());
-        }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.end_run(failed_ranges > 0 && !has_succeeded);
             progress.record_attempt(failed_ranges > 0, runtime.monotonic_ns());
         }
     }
 
-    /// Computes `part`. Returns `None` if a delete has canceled a window.
+    /// Computes `step`. Returns `None` if a delete has canceled a window.
     ///
     /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
     /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
-    async fn compute(&self, job: &Job, part: TimeRange, now: i64) -> Option<Result<Outcome, QueryError>> {
+    async fn compute(&self, job: &Job, step: Step, now: i64) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
-            match self.execute(job, part, now, true).await {
+            match self.execute(job, step.range, step.stored.end, now, true).await {
                 Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
                 result => return result.map(|filled| Outcome::Current { filled }),
             }
             let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
             for windows in
-                scheduled.map(|windows| windows.intersect(&part)).filter(|windows| !windows.is_empty())
+                scheduled.map(|windows| windows.intersect(&step.range)).filter(|windows| !windows.is_empty())
             {
                 // A stale replica may also lack the results that must be kept.
                 if self.kept_ranges(job, windows).is_empty() {
-                    self.execute(job, windows, now, false).await?;
+                    self.execute(job, windows, step.stored.end, now, false).await?;
                 }
             }
             Ok(Outcome::Stale)
         };
-        futures_lite::future::or(self.until_overtaken(job, part), async { Some(statements.await) }).await
+        futures_lite::future::or(self.until_overtaken(job, step.range), async { Some(statements.await) })
+            .await
     }
 
     /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`, or
@@ -169,9 +163,9 @@ impl Service {
             .is_some_and(|(info, (known, _))| info.query != known.query)
     }
 
-    /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
+    /// Returns the next statement. Expiry and deletes are checked before each statement, because a
     /// late point may have waited long for its run.
-    fn prune_and_pick_range(&mut self, job: &Job) -> Option<TimeRange> {
+    fn prune_and_pick_step(&mut self, job: &Job) -> Option<Step> {
         let meta = self.cores.view().current();
         if self.is_redefined(job, &meta) {
             return None;
@@ -179,23 +173,26 @@ impl Service {
         let progress = self.progress.get_mut(&job.key)?;
         progress.remove_expired(&job.definition, &meta, self.cores.now());
         progress.remove_deleted(&job.definition, &meta);
-        progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
+        progress.next_step(&job.definition)
     }
 
     fn kept_ranges(&self, job: &Job, range: TimeRange) -> Vec<TimeRange> {
         self.progress[&job.key].kept_ranges(range, &job.definition, &self.cores.view().current())
     }
 
-    /// Runs the query's `SELECT INTO` over `range`. Returns the kept windows that had no result.
+    /// Runs the query's `SELECT INTO` over `range`, and stores its results before `end`. Returns the kept
+    /// windows that had no result.
     async fn execute(
         &self,
         job: &Job,
         range: TimeRange,
+        end: i64,
         now: i64,
         needs_current_replicas: bool,
     ) -> Result<Vec<TimeRange>, QueryError> {
-        let kept = self.kept_ranges(job, range);
-        let kept = (!kept.is_empty()).then(|| KeptWindows::new(kept));
+        let kept = self.kept_ranges(job, TimeRange::new(range.start, range.end.min(end)));
+        let end = Some(end).filter(|end| *end < job.definition.written_by(range).end);
+        let kept = (!kept.is_empty() || end.is_some()).then(|| KeptWindows::new(kept, end));
         let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),

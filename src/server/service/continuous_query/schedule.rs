@@ -22,7 +22,7 @@ use tidemark_query::compile::compile;
 use tidemark_query::compile::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
-use tidemark_query::window_history::History;
+use tidemark_query::window_history::{History, forecast_windows, limits_rows};
 
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
@@ -147,14 +147,30 @@ impl Definition {
         self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1))
     }
 
-    /// Returns the part of `range` in the last run that computes its oldest window, and the windows that no
-    /// later run up to `last_run` computes.
-    pub(super) fn oldest_run(&self, range: TimeRange, last_run: i64) -> (TimeRange, TimeRange) {
+    /// Returns the range of the last run that computes the oldest window of `range`, from that window on, and
+    /// the part of `range` that no later run computes. Returns `None` if only the newest run is left.
+    pub(super) fn oldest_run(&self, range: TimeRange, last_run: i64) -> Option<(TimeRange, TimeRange)> {
         let window_end = self.windows.bounds(range.start).1;
         let run = self.last_run(window_end.saturating_add(self.look_back - self.interval));
-        let closed = if run < last_run { self.closed_before(run).max(window_end) } else { range.end };
-        let until = |end: i64| TimeRange::new(range.start, end.min(range.end));
-        (until(self.range(run, run).end.max(closed)), until(closed))
+        let closed = self.closed_before(run).max(window_end);
+        let end = self.range(run, run).end.max(closed);
+        let is_newest = run >= last_run && end >= range.end;
+        (!is_newest).then(|| [end, closed.min(range.end)].map(|end| TimeRange::new(range.start, end)).into())
+    }
+
+    /// Returns the windows to which a statement over `range` can write.
+    pub(super) fn written_by(&self, range: TimeRange) -> TimeRange {
+        let end = self.windows.shift(range.end, forecast_windows(&self.select)).min(MAX_TIME);
+        self.widen(TimeRange::new(range.start, end))
+    }
+
+    /// Returns whether a window's result depends on which other windows its statement computes.
+    pub(super) fn depends_on_range(&self) -> bool {
+        self.history.is_none() || limits_rows(&self.select)
+    }
+
+    pub(super) fn has_warm_up(&self) -> bool {
+        self.history.is_some_and(|history| history.warm_up > 0)
     }
 
     /// Widens `range` to window boundaries.
@@ -175,7 +191,8 @@ impl Definition {
     /// Returns the windows that read points in `range` or whose results depend on them. `range` may be
     /// unbounded, and the result is exact only within `span`. Returns `None` if `range` is far from `span`.
     pub(crate) fn windows_depending_on(&self, range: TimeRange, span: TimeRange) -> Option<TimeRange> {
-        let history = self.history.map_or(0, |history| history.windows);
+        let forecast = forecast_windows(&self.select).min(super::CATCH_UP_WINDOWS_MAX) as u64;
+        let history = self.history.map_or(forecast, |history| history.windows);
         let count = history.max(earlier_windows_read(&self.select) as u64);
         // The extra window allows for daylight saving time.
         let reach = self.interval.saturating_mul(count as i64 + 1);
@@ -202,7 +219,7 @@ impl Definition {
     /// range may be empty.
     pub(crate) fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
         let mut limit = self.closed_before(last_run);
-        if self.history.is_some_and(|history| history.warm_up > 0) {
+        if self.has_warm_up() {
             // A scheduled run produces no results for its first windows, so those windows must be recomputed
             // here.
             limit = limit.max(self.windows.start_of(last_run));
@@ -224,8 +241,7 @@ impl Definition {
     /// Like [`Self::warm_up_start`], but also covers the windows from which a scheduled run fills gaps.
     pub(super) fn overlap_start(&self, start: i64) -> i64 {
         let run_start = self.range_start(self.windows.bounds(start).1);
-        let needs_run = self.history.is_some() && fills_from_neighbors(&self.select);
-        self.warm_up_start(start).min(if needs_run { run_start } else { start })
+        self.warm_up_start(start).min(if fills_from_neighbors(&self.select) { run_start } else { start })
     }
 
     /// Returns the window boundary that is `count` windows after `boundary`.
@@ -259,7 +275,7 @@ impl Definition {
 
     /// Returns the number of windows to try after a statement over `range` has failed, or `None` if
     /// it was no larger than a scheduled run. Splitting such a run could change its results, for example
-    /// those of `cumulative_sum` or `fill`.
+    /// those of `fill`.
     pub(crate) fn smaller_size(&self, range: TimeRange) -> Option<i64> {
         let per_run = (self.look_back.saturating_add(self.interval - 1) / self.interval).max(1);
         let half = range.end.saturating_sub(range.start) / self.interval / 2;
@@ -377,7 +393,8 @@ mod tests {
         let check = |resample: &str, expected: &[(i64, i64)]| {
             let (mut range, mut runs) = (TimeRange::new(0, 4 * HOUR), Vec::new());
             while !range.is_empty() {
-                let (run, finished) = query(resample, "time(1h)").oldest_run(range, 4 * HOUR);
+                let (run, finished) =
+                    query(resample, "time(1h)").oldest_run(range, 4 * HOUR).unwrap_or((range, range));
                 runs.push((run.start / HOUR, run.end / HOUR));
                 range.start = finished.end;
             }
