@@ -1,6 +1,6 @@
 """Runs the long checks that have not passed on this commit, or the named ones, and prints a report.
 
-Exits with 0 only if all of those pass.
+Exits with 0 only if those pass, and the report shows no part as failed or not run.
 """
 
 import argparse
@@ -39,7 +39,7 @@ def interrupt(number: int, _frame: object) -> None:
     # A second signal must not cut the cleanup short.
     for other in SIGNALS:
         signal.signal(other, signal.SIG_IGN)
-    print("stopping; run scripts/test-release to continue", file=sys.stderr)
+    print("stopping; to continue, run it again with the named parts that are left, if any", file=sys.stderr)
     sys.exit(128 + number)
 
 
@@ -47,18 +47,18 @@ def main() -> int:
     names = [part.name for part in PARTS]
     parser = argparse.ArgumentParser("scripts/test-release", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=", ".join(names))
-    parser.add_argument("--report", action="store_true", help="run nothing; exit with 0 if all have passed")
+    parser.add_argument("--report", action="store_true", help="run nothing; needs a pass on this commit")
     arguments = parser.parse_args()
     for name in set(arguments.parts) - set(names):
         parser.error(f"unknown part {name}; see --help")
     directory = Path(os.environ["TARGET_DIR"]) / "release-check"
     journal = Journal(directory, head(), PARTS)
     unproven = [part for part in PARTS if not journal.has_passed(part)]
+    check_commit(journal.commit, untracked="normal")
     if arguments.report:
         print(journal.report())
-        return int(bool(unproven))
-    check_commit(journal.commit, untracked="normal")
-    if os.geteuid() != 0 or not os.path.isdir(os.environ.get("TIDEMARK_CONFORMANCE", "")):
+        return int(bool(journal.open_parts()) or unproven == PARTS)
+    if os.geteuid() != 0 or not Path(os.environ.get("TIDEMARK_CONFORMANCE", ""), "run.py").is_file():
         sys.exit("the release check needs root, and TIDEMARK_CONFORMANCE; see docs/internals/testing.md")
     for name in [name for name in os.environ if name.startswith(OVERRIDES)]:
         value = os.environ.pop(name)
@@ -77,7 +77,7 @@ def main() -> int:
     wanted = [part for part in PARTS if part.name in arguments.parts] or unproven
     has_passed = run(wanted, journal, lambda: check_commit(journal.commit))
     print(f"\n{journal.report()}\nThe report and the logs are in {journal.logs}.")
-    return int(not has_passed)
+    return int(not has_passed or bool(journal.open_parts()))
 
 
 if __name__ == "__main__":

@@ -39,15 +39,25 @@ class Journal:
         runs = self.runs_of(part, self.commit)
         return bool(runs) and runs[-1].status in (0, part.slow_status)
 
+    def last_runs(self, part: Part) -> list[Run]:
+        """Returns the runs on this commit, or else those on the last commit that has any."""
+        runs = self.runs_of(part, self.commit) or [run for run in self.runs if run.part == part.name]
+        return self.runs_of(part, runs[-1].commit) if runs else []
+
+    def open_parts(self) -> list[str]:
+        """Returns the parts that the report shows as failed or not run."""
+        last = {part: [run.status for run in self.last_runs(part)[-1:]] for part in self.parts}
+        return [part.name for part, status in last.items() if status not in ([0], [part.slow_status])]
+
     def next_log(self, part: Part) -> Path:
         return self.logs / f"{part.name}.{len(self.runs_of(part, self.commit)) + 1}.log"
 
     def result(self, part: Part) -> str:
-        """Describes the last run on this commit, or else on any. A pass does not hide earlier failures."""
-        runs = self.runs_of(part, self.commit) or [run for run in self.runs if run.part == part.name]
+        """Describes the last run. A pass does not hide earlier failures."""
+        runs = self.last_runs(part)
         if not runs:
             return "not run"
-        *earlier, last = self.runs_of(part, runs[-1].commit)
+        *earlier, last = runs
         passes = {0: "passed", part.slow_status: "passed, but missed a performance goal,"}
         text = f"{passes.get(last.status, 'FAILED')} in {last.seconds} s"
         if last.commit != self.commit:
@@ -56,10 +66,12 @@ class Journal:
         return f"{text}; earlier failures: {failures}" if failures else text
 
     def report(self) -> str:
-        passed = sum(map(self.has_passed, self.parts))
+        passed, open_parts = sum(map(self.has_passed, self.parts)), self.open_parts()
         rows = "".join(f"| {part.name} | {self.result(part)} | `{part.command}` |\n" for part in self.parts)
         return (
             f"# Release check of {self.commit}\n\n"
-            f"{passed} of {len(self.parts)} parts have passed on this commit.\n\n"
+            f"{passed} of {len(self.parts)} parts have passed on this commit, and "
+            f"{len(self.parts) - passed - len(open_parts)} on others. "
+            f"Failed or not run: {', '.join(open_parts) or 'none'}.\n\n"
             f"| Part | Result | Command |\n|---|---|---|\n{rows}"
         )

@@ -29,6 +29,7 @@ class RunnerTest(unittest.TestCase):
         self.assertFalse(run([user, other], journal, lambda: None))
         results = [journal.result(part).split(" in ")[0] for part in journal.parts]
         self.assertEqual(results, ["FAILED", "not run", "passed"])
+        self.assertEqual(Journal(self.directory, "b", journal.parts).open_parts(), ["build", "user"])
 
     def test_interruption_keeps_only_finished_results(self) -> None:
         parts = [Part(name, Lane.TIMED, f"touch {name}", None) for name in ("first", "second")]
