@@ -16,7 +16,7 @@ use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 
 use super::*;
-use crate::{DeleteTarget, NodeInfo};
+use crate::{DataDirectory, DeleteTarget, FEATURE_LEVEL, NodeInfo, Registration};
 
 #[path = "slow_disk_tests.rs"]
 mod slow_disks;
@@ -28,6 +28,10 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Time allowed for recovery after all faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The server's delays before it asks a peer again: after a failure, and after the peer has proposed.
+const REGISTRATION_RETRY: Duration = Duration::from_millis(500);
+const REGISTRATION_REPEAT: Duration = Duration::from_secs(2);
 
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 const SNAPSHOT_BYTES_MAX: usize = 3 << 20;
@@ -169,16 +173,12 @@ impl World {
         *disk = if is_power_failure { disk.crash() } else { disk.kill() };
     }
 
-    /// Proposes `Join` for `node` through a random node, as a real startup does.
+    /// Adds `node` to the cluster through a random node, before any faults.
     async fn join(&self, node: NodeId) {
         let Some(member) = self.node(node).map(|store| store.member()) else { return };
         loop {
             let count = self.disks.borrow().len() as u64;
-            let (contact, is_same_member) =
-                (NodeId(1 + self.net.random_below(count)), |store: &MetaStore| store.member() == member);
-            if !self.node(node).as_ref().is_some_and(is_same_member) {
-                return;
-            }
+            let contact = NodeId(1 + self.net.random_below(count));
             let info = NodeInfo {
                 id: NodeId(0),
                 http_address: String::new(),
@@ -223,8 +223,44 @@ impl World {
 
     async fn restart(self: &Rc<Self>, node: NodeId) {
         self.start(node).await;
-        let world = Rc::clone(self);
-        self.runtime().spawn(Priority::Control, async move { world.join(node).await });
+        let incarnation = self.node(node).expect("the node is down").incarnation();
+        for &peer in self.disks.borrow().keys().filter(|peer| **peer != node) {
+            self.runtime().spawn(Priority::Control, Rc::clone(self).register(node, incarnation, peer));
+        }
+    }
+
+    /// Asks `peer` to register a restarted process until its own metadata lists it, as the server does.
+    ///
+    /// A node that stopped with an empty journal has a new member id. `Join` cannot register that, because a
+    /// delayed `Join` of the previous process would displace it.
+    async fn register(self: Rc<Self>, node: NodeId, incarnation: u64, peer: NodeId) {
+        let is_unlisted = |store: &MetaStore| {
+            store.incarnation() == incarnation
+                && store.current().member(node).is_none_or(|info| info.incarnation != incarnation)
+        };
+        while let Some(member) = self.node(node).filter(is_unlisted).map(|store| store.member()) {
+            let mut delay = REGISTRATION_RETRY;
+            if let Some((meta, store)) = self.node(peer).map(|store| (store.current(), store))
+                && let Some((info, previous)) = meta.node(node).zip(meta.member(node))
+            {
+                let registration = Registration {
+                    node: info.clone(),
+                    token: node.0,
+                    member,
+                    version: String::new(),
+                    incarnation,
+                    feature_level: FEATURE_LEVEL,
+                    data: DataDirectory::Present,
+                    predecessors: vec![previous.incarnation],
+                };
+                let replaces = (previous.incarnation, previous.member);
+                self.runtime().spawn(Priority::Control, async move {
+                    store.propose(Command::Register { registration, replaces, now: 0 }).await;
+                });
+                delay = REGISTRATION_REPEAT;
+            }
+            self.runtime().sleep(delay).await;
+        }
     }
 
     async fn inject_fault(self: &Rc<Self>, nodes: u64) {
