@@ -11,6 +11,7 @@
 pub mod blocking;
 mod buffer;
 pub mod file_system;
+mod gate;
 pub(crate) mod memory;
 mod overlay;
 mod read_range;

@@ -1,7 +1,7 @@
 //! The *reserve*: a file without contents that holds disk space for the work that frees a full disk.
 //!
 //! A disk handle with a [`Claim`] shortens the file whenever an operation runs out of space, and repeats the
-//! operation. It releases little more than it needs, so other writers gain nothing.
+//! operation. It releases little more than it needs. If it is urgent, other writers wait meanwhile.
 //!
 //! The file's length is the only state, so a crash cannot leave the reserve inconsistent. Cores change it
 //! under a file lock. All functions block; see [`file_system`](super::file_system).
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::file_system::{free_bytes, has_blocks_for_root, total_bytes};
+use super::gate::Gate;
 use super::spares::{self, SpareKind, Spares};
 use super::{BLOCK_BYTES, Claim};
 
@@ -41,7 +42,10 @@ const STEP_BYTES: [u64; 3] = [1 << 20, 64 << 10, BLOCK_BYTES as u64];
 
 /// A node's reserves, one for each of its file systems. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Reserves(Arc<Vec<(PathBuf, Reserve)>>);
+pub struct Reserves {
+    by_dir: Arc<Vec<(PathBuf, Reserve)>>,
+    pub(super) gate: Arc<Gate>,
+}
 
 #[derive(Clone)]
 struct Reserve {
@@ -74,16 +78,18 @@ impl Reserves {
                 Err(error) => on_error(&dir, error),
             }
         }
-        Self(Arc::new(reserves))
+        Self { by_dir: Arc::new(reserves), gate: Arc::default() }
     }
 
     fn find(&self, path: &Path) -> Option<&Reserve> {
-        let enclosing = self.0.iter().filter(|(dir, _)| path.starts_with(dir));
+        let enclosing = self.by_dir.iter().filter(|(dir, _)| path.starts_with(dir));
         enclosing.max_by_key(|(dir, _)| dir.as_os_str().len()).map(|(_, reserve)| reserve)
     }
 
-    fn distinct(&self) -> impl Iterator<Item = &Reserve> {
-        self.0.iter().filter(|(dir, reserve)| *dir == reserve.dir).map(|(_, reserve)| reserve)
+    /// Returns each reserve once, or none while released space is meant for an urgent operation.
+    fn refillable(&self) -> impl Iterator<Item = &Reserve> {
+        let distinct = self.by_dir.iter().filter(|(dir, reserve)| *dir == reserve.dir);
+        distinct.map(|(_, reserve)| reserve).filter(|_| !self.gate.is_closed())
     }
 
     /// Frees up to `bytes` on the file system of `path`. Returns false if nothing is left for `claim`.
@@ -114,7 +120,7 @@ impl Reserves {
 
     /// Takes back as much of the released space as is free. The next call retries after a failure.
     pub(super) fn refill(&self) {
-        for reserve in self.distinct().filter(|reserve| reserve.missing_bytes() > 0) {
+        for reserve in self.refillable().filter(|reserve| reserve.missing_bytes() > 0) {
             let _ = reserve.fill();
         }
     }
@@ -125,7 +131,7 @@ impl Reserves {
     /// Also restores the reserves that fit as a whole, so that they come before new data. Restoring a part
     /// here would let every refused write take back what was just released.
     pub(super) fn available_bytes(&self, dir: &Path, claim: Option<Claim>) -> io::Result<u64> {
-        for reserve in self.distinct() {
+        for reserve in self.refillable() {
             let missing = reserve.missing_bytes();
             if missing > 0 && free_bytes(&reserve.dir).is_ok_and(|free| free >= missing + BYTES_MIN) {
                 let _ = reserve.fill();

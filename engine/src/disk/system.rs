@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 
 /// Each further attempt releases this much more, for directories and the file system's own records.
 const OVERHEAD_BYTES: u64 = 8 << 10;
-/// How often an operation releases space before it fails. Another writer can take that space first.
-const RELEASES_MAX: u64 = 16;
+/// How often a snapshot or rewrite releases space for one operation. If it fails, it is repeated later.
+const BACKGROUND_RELEASES_MAX: u64 = 16;
 /// The Raft log owns one to two times this much beyond its end, enough for 64 entries. Drops then succeed
 /// even if another program takes whatever the reserve releases.
 const LOG_AHEAD_BYTES: u64 = 256 << 10;
@@ -36,8 +36,9 @@ struct Shared {
 /// An open file of a [`SystemDisk`].
 pub struct SystemFile {
     backend: Backend<UringFile, ThreadedFile>,
-    /// The disk and the path, if the file was opened with a claim.
-    claimant: Option<Box<(SystemDisk, String)>>,
+    disk: SystemDisk,
+    /// The path, if the file was opened with a claim.
+    claimed_path: Option<Box<str>>,
 }
 
 enum Backend<U, T> {
@@ -81,19 +82,41 @@ impl SystemDisk {
         forward!(&self.shared.backend, run_blocking("free bytes", &path, move |path| call(&reserves, path)))
     }
 
+    /// Returns whether a statement or the node itself fails if this handle finds no space.
+    fn is_urgent(&self) -> bool {
+        matches!(self.claim, Some(Claim::Metadata | Claim::NodeState | Claim::Delete))
+    }
+
+    /// Waits until this handle may take free space.
+    async fn wait_for_turn(&self) {
+        let gate = &self.shared.reserves.gate;
+        if gate.is_closed() && !self.is_urgent() {
+            Box::pin(gate.wait_until_open()).await;
+        }
+    }
+
     /// Runs an operation that needs `bytes` at `path`. If the disk is full and this handle has a claim,
     /// releases a part of the reserve and repeats the operation.
+    ///
+    /// An urgent operation closes the [gate](super::gate), and fails only after its share of the reserve is
+    /// spent. That ends the loop, because the reserve is not refilled while the gate is closed.
     async fn with_space<T>(&self, path: &str, bytes: u64, run: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let mut releases = 0;
+        let (mut releases, mut is_spent, mut gate_guard) = (0, false, None);
         loop {
+            self.wait_for_turn().await;
             let result = run().await;
             let (Err(Error::DiskFull { .. }), Some(claim)) = (&result, self.claim) else { return result };
-            let bytes = bytes.max(BLOCK_BYTES as u64) + releases * OVERHEAD_BYTES;
-            let release = self.run_blocking(path, move |reserves, path| reserves.release(path, claim, bytes));
-            releases += 1;
-            if releases > RELEASES_MAX || Box::pin(release).await != Ok(true) {
+            if is_spent || !self.is_urgent() && releases == BACKGROUND_RELEASES_MAX {
                 return result;
             }
+            if self.is_urgent() {
+                gate_guard.get_or_insert_with(|| self.shared.reserves.gate.close());
+            }
+            let bytes = bytes.max(BLOCK_BYTES as u64) + releases * OVERHEAD_BYTES;
+            let release = self.run_blocking(path, move |reserves, path| reserves.release(path, claim, bytes));
+            // One more attempt follows, because another core may have just released the rest.
+            is_spent = Box::pin(release).await != Ok(true);
+            releases += 1;
         }
     }
 
@@ -124,11 +147,14 @@ impl Disk for SystemDisk {
             Backend::Uring(disk) => disk.open(path, mode).await.map(Backend::Uring),
             Backend::Threaded(disk) => disk.open(path, mode).await.map(Backend::Threaded),
         };
-        let backend = self.with_space(path, 0, open).await?;
+        let backend = match mode {
+            OpenMode::Read => open().await?,
+            OpenMode::Write | OpenMode::WriteDurable => self.with_space(path, 0, open).await?,
+        };
         if mode == OpenMode::WriteDurable {
             self.allocate_log_ahead(path).await;
         }
-        Ok(SystemFile { backend, claimant: self.claim.map(|_| Box::new((self.clone(), path.to_owned()))) })
+        Ok(SystemFile { backend, disk: self.clone(), claimed_path: self.claim.map(|_| path.into()) })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -170,6 +196,7 @@ impl Disk for SystemDisk {
     }
 
     async fn refill_reserve(&self) {
+        self.wait_for_turn().await;
         let refill = self.run_blocking("", |reserves, _| {
             reserves.refill();
             Ok(())
@@ -179,16 +206,16 @@ impl Disk for SystemDisk {
 }
 
 impl SystemFile {
-    async fn write_with_claim(&self, disk: &SystemDisk, path: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+    async fn write_with_claim(&self, path: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         // A failed write does not return its buffer, so each attempt needs a copy.
         let write = async || {
             let mut copy = AlignedBuffer::with_capacity(bytes.len());
             copy.extend_from_slice(bytes);
             forward!(&self.backend, write_at(offset, copy))
         };
-        disk.with_space(path, bytes.len() as u64, write).await?;
+        self.disk.with_space(path, bytes.len() as u64, write).await?;
         if offset % LOG_AHEAD_BYTES + bytes.len() as u64 >= LOG_AHEAD_BYTES {
-            disk.allocate_log_ahead(path).await;
+            self.disk.allocate_log_ahead(path).await;
         }
         Ok(())
     }
@@ -200,10 +227,11 @@ impl DiskFile for SystemFile {
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
-        let Some((disk, path)) = self.claimant.as_deref() else {
+        let Some(path) = &self.claimed_path else {
+            self.disk.wait_for_turn().await;
             return forward!(&self.backend, write_at(offset, buffer));
         };
-        Box::pin(self.write_with_claim(disk, path, offset, buffer.as_slice())).await?;
+        Box::pin(self.write_with_claim(path, offset, buffer.as_slice())).await?;
         Ok(buffer)
     }
 
@@ -221,5 +249,97 @@ impl DiskFile for SystemFile {
 
     async fn close(self) -> Result<()> {
         forward!(self.backend, close())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_lite::future::{block_on, or, pending, poll_once, yield_now, zip};
+
+    use super::*;
+    use crate::disk::reserve::FILE_NAME;
+
+    const FULL: Result<()> = Err(Error::DiskFull { free_bytes: 0 });
+
+    /// Passes an ordinary handle and a delete's handle to `test`.
+    fn on_disk(test: impl AsyncFnOnce(SystemDisk, SystemDisk)) {
+        let (dir, _threads) = (tempfile::tempdir().unwrap(), IoThreads::install().unwrap());
+        let reserves = Reserves::create(dir.path(), dir.path(), 1, |_, error| panic!("{error}"));
+        let disk = SystemDisk::with_reserves(dir.path(), reserves);
+        block_on(test(disk.clone(), disk.with_claim(Some(Claim::Delete))));
+    }
+
+    fn length(disk: &SystemDisk, path: &str) -> u64 {
+        disk.shared.root.join(path).metadata().unwrap().len()
+    }
+
+    #[test]
+    fn delete_fails_only_after_its_share_of_the_reserve_is_spent() {
+        on_disk(async |_, delete| {
+            assert_eq!(delete.with_space("file", 0, async || FULL).await, FULL);
+            let Shared { reserves, root, .. } = &*delete.shared;
+            assert!(!reserves.release(root, Claim::Delete, 1).unwrap());
+        });
+    }
+
+    #[test]
+    fn delete_uses_the_space_that_another_core_released_last() {
+        on_disk(async |_, delete| {
+            let Shared { reserves, root, .. } = &*delete.shared;
+            let write = async || match reserves.release(root, Claim::Delete, u64::MAX).unwrap() {
+                true => FULL,
+                false => Ok(()),
+            };
+            assert_eq!(delete.with_space("file", 0, write).await, Ok(()));
+        });
+    }
+
+    #[test]
+    fn refill_leaves_the_space_that_a_delete_released() {
+        on_disk(async |disk, delete| {
+            let before = length(&disk, FILE_NAME);
+            let write = async || {
+                disk.shared.reserves.refill();
+                disk.free_bytes().await?;
+                if length(&disk, FILE_NAME) < before { Ok(()) } else { FULL }
+            };
+            assert_eq!(delete.with_space("file", 0, write).await, Ok(()));
+            disk.refill_reserve().await;
+            assert_eq!(length(&disk, FILE_NAME), before);
+        });
+    }
+
+    #[test]
+    fn other_writers_wait_until_a_delete_without_space_ends() {
+        for claim in [None, Some(Claim::Snapshot), Some(Claim::Rewrite)] {
+            on_disk(async |disk, delete| {
+                let file = disk.with_claim(claim).open("other", OpenMode::Write).await.unwrap();
+                let attempts = Cell::new(0);
+                let stall = async || match attempts.replace(attempts.get() + 1) {
+                    0 => FULL,
+                    _ => pending().await,
+                };
+                let mut stalled = Box::pin(delete.with_space("file", 0, stall));
+                let second_attempt = async {
+                    while attempts.get() < 2 {
+                        yield_now().await;
+                    }
+                    Ok(())
+                };
+                or(&mut stalled, second_attempt).await.unwrap();
+
+                let mut block = AlignedBuffer::new();
+                block.resize(BLOCK_BYTES);
+                let mut write = Box::pin(file.write_at(0, block));
+                assert!(poll_once(&mut write).await.is_none());
+                IoThreads::current().unwrap().finish_calls();
+                assert_eq!(length(&disk, "other"), 0, "{claim:?}");
+                assert!(disk.open("other", OpenMode::Read).await.is_ok());
+                assert!(delete.create_dir_all("dir").await.is_ok());
+                assert!(zip(write, async { drop(stalled) }).await.0.is_ok());
+            });
+        }
     }
 }

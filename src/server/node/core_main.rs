@@ -97,8 +97,10 @@ impl CoreMain {
         let _ = registry.rpc_pool.set(rpc_server.memory.clone());
         let _ = registry.peers.set(peers.clone());
         let data_disk = SystemDisk::with_reserves(&self.data_dir, self.reserves.clone());
-        let disks =
-            Disks { data: data_disk.clone(), meta: SystemDisk::with_reserves(&self.meta_dir, self.reserves) };
+        let disks = Disks {
+            data: data_disk.clone(),
+            meta: SystemDisk::with_reserves(&self.meta_dir, self.reserves.clone()),
+        };
         let waiting = waiting::serve(
             runtime.clone(),
             &self.config,
@@ -122,7 +124,7 @@ impl CoreMain {
         registry.update_peers();
 
         let Services { cores, config, executor, writer, connections, .. } = &*services;
-        let hints_disk = SystemDisk::new(&self.hints_dir);
+        let hints_disk = SystemDisk::with_reserves(&self.hints_dir, self.reserves);
         let hints = attach_to_cluster(
             cores,
             executor,
