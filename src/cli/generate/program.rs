@@ -8,8 +8,9 @@ pub(crate) const REGENERATE: &str = "TIDEMARK_REGENERATE=1 cargo test -p tidemar
 
 pub(crate) const FLAG_SYNTAX: &str = "\
     Flags work as in InfluxDB. Write `-name value` or `-name=value`, with one dash or two. A switch takes \
-    no value, or `=true` or `=false`. If a flag is repeated, the last value wins. `-h` and `-help` print \
-    help.";
+    no value, or `=true` or `=false`. `-h` and `-help` print help. If a flag is repeated, the last value \
+    usually wins. However, `tidemarkd` collects all values of `-keep`, and refuses two different values of \
+    `-database` or `-db`, `-retention` or `-rp`, `-measurement`, `-shard` and `-snapshot`.";
 
 type Table = &'static [(&'static str, &'static str)];
 
@@ -52,6 +53,11 @@ const CERTIFICATES: (&str, &str) = (
     "PEM file of CA certificates for verifying an HTTPS server. Default: the system's bundle.",
 );
 
+const CERTIFICATE_DIRS: (&str, &str) = (
+    "SSL_CERT_DIR",
+    "Directories of such files, separated by colons. They also replace the system's bundle.",
+);
+
 pub(crate) fn server() -> Program {
     Program {
         definition: crate::server::definition(),
@@ -71,6 +77,7 @@ pub(crate) fn server() -> Program {
                 "Default of `-password`. Unlike the flag, it does not appear in process lists.",
             ),
             CERTIFICATES,
+            CERTIFICATE_DIRS,
             ("TMPDIR", "Directory for the temporary files of `inspect export`."),
             ("ZONEINFO", "Directory of time zone files for `tz()`."),
             ("NOTIFY_SOCKET", "Set by systemd. The server reports its state to this socket."),
@@ -78,6 +85,7 @@ pub(crate) fn server() -> Program {
         exit_codes: &[
             ("0", "The command succeeded."),
             ("1", "The command line is invalid, the command failed, or data is missing or corrupt."),
+            ("2", "A `cluster` command found a problem, answered no, or left its work incomplete."),
         ],
         files: &[
             ("/etc/tidemark/tidemark.conf", "Configuration of the packaged service."),
@@ -97,6 +105,11 @@ pub(crate) fn shell() -> Program {
                 "Default of `-password`. Unlike the flag, it does not appear in process lists.",
             ),
             CERTIFICATES,
+            CERTIFICATE_DIRS,
+            (
+                "TIDEMARK_SHELL_STRICT",
+                "If `1`, a failed `use`, `precision` or `consistency` ends a script with status 1.",
+            ),
             ("TIDEMARK_HISTORY", "History file. If empty, history is not saved."),
             ("PAGER", "Program that shows long results in an interactive session."),
             ("LESS", "Options for `less`. Default: `-RS`."),

@@ -90,7 +90,8 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let variable_warnings = effective.as_ref().map(EffectiveConfig::variable_warnings).unwrap_or_default();
     let mut config = effective.and_then(|effective| effective.config()).map_err(|error| {
         format!(
-            "{error}. To generate a valid configuration file run `tidemarkd config > tidemark.generated.conf`"
+            "{error}\nTo generate a valid configuration file, run \
+             `tidemarkd config > tidemark.generated.conf`"
         )
     })?;
     config.join = options.join.clone().unwrap_or(config.join);
