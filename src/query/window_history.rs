@@ -104,11 +104,6 @@ pub fn forecast_windows(select: &SelectStatement) -> i64 {
     windows
 }
 
-/// Returns whether the statement or a subquery has `LIMIT` or `OFFSET`.
-pub fn limits_rows(select: &SelectStatement) -> bool {
-    select.limit > 0 || select.offset > 0 || select.subqueries().any(limits_rows)
-}
-
 /// Returns whether the continuous query `reader` may read the results of `writer`, but is not recomputed if
 /// they are late. The measurements of both must be fully qualified.
 pub fn ignores_late_results(reader: &SelectStatement, writer: &SelectStatement) -> bool {

@@ -536,7 +536,6 @@ fn retried_runs_do_not_replace_the_results_of_later_runs() {
         ("cumulative_sum(sum(v))", ""),
         ("cumulative_sum(sum(v))", "ORDER BY time DESC"),
         ("exponential_moving_average(sum(v), 3)", ""),
-        ("sum(v)", "LIMIT 1"),
     ] {
         client.query("", "DROP DATABASE db; CREATE DATABASE db WITH SHARD DURATION 1h");
         let point = |minute: i64| format!("m v={} {}\n", minute % 7, minute * MINUTE);

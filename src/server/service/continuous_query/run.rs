@@ -22,7 +22,7 @@ use crate::write::{Consistency, WriteRequest};
 
 /// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
-/// The same limit if the original runs are repeated, because those statements are small.
+/// The same limit if a rewind or a catch-up repeats the original runs, which are small.
 const REPEATED_RUNS_MAX: usize = 100;
 
 /// A catch-up starts no statement after this long, so that other queries run and its progress is recorded.
@@ -54,7 +54,9 @@ impl Service {
         let runtime = self.cores.runtime().clone();
         let deadline =
             (!progress.missed_ranges().is_empty()).then(|| runtime.monotonic_ns() + CATCH_UP_RUN_NS);
-        for _ in 0..if progress.repeats_runs(&job.definition) { REPEATED_RUNS_MAX } else { STATEMENTS_MAX } {
+        let is_long =
+            progress.repeats_runs(&job.definition) && (deadline.is_some() || progress.rewind.is_some());
+        for _ in 0..if is_long { REPEATED_RUNS_MAX } else { STATEMENTS_MAX } {
             if deadline.is_some_and(|deadline| runtime.monotonic_ns() > deadline) {
                 break;
             }

@@ -22,7 +22,7 @@ use tidemark_query::compile::compile;
 use tidemark_query::compile::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
-use tidemark_query::window_history::{History, forecast_windows, limits_rows};
+use tidemark_query::window_history::{History, forecast_windows};
 
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
@@ -115,6 +115,8 @@ impl Definition {
 
     /// Returns the time range to compute for the run that was due at `run`. It may be empty.
     pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
+        // If the results depend on the range, a delay must not extend it.
+        let now = if self.history.is_none() { run.max(self.last_run(now)) } else { now };
         let end = match self.run_interval < self.interval {
             true => self.windows.shift(now.saturating_sub(self.run_interval), 1),
             false => now,
@@ -148,13 +150,15 @@ impl Definition {
     }
 
     /// Returns the range of the last run that computes the oldest window of `range`, from that window on, and
-    /// the part of `range` that no later run computes. Returns `None` if only the newest run is left.
+    /// the part of `range` that no later run computes. Returns `None` if only the newest run is left. The run
+    /// goes beyond `range` only if its results depend on that.
     pub(super) fn oldest_run(&self, range: TimeRange, last_run: i64) -> Option<(TimeRange, TimeRange)> {
         let window_end = self.windows.bounds(range.start).1;
         let run = self.last_run(window_end.saturating_add(self.look_back - self.interval));
         let closed = self.closed_before(run).max(window_end);
         let end = self.range(run, run).end.max(closed);
         let is_newest = run >= last_run && end >= range.end;
+        let end = if self.history.is_some() { end.min(range.end) } else { end };
         (!is_newest).then(|| [end, closed.min(range.end)].map(|end| TimeRange::new(range.start, end)).into())
     }
 
@@ -162,11 +166,6 @@ impl Definition {
     pub(super) fn written_by(&self, range: TimeRange) -> TimeRange {
         let end = self.windows.shift(range.end, forecast_windows(&self.select)).min(MAX_TIME);
         self.widen(TimeRange::new(range.start, end))
-    }
-
-    /// Returns whether a window's result depends on which other windows its statement computes.
-    pub(super) fn depends_on_range(&self) -> bool {
-        self.history.is_none() || limits_rows(&self.select)
     }
 
     pub(super) fn has_warm_up(&self) -> bool {

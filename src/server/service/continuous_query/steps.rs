@@ -32,7 +32,7 @@ pub(super) struct Step {
 
 impl Progress {
     pub(super) fn repeats_runs(&self, definition: &Definition) -> bool {
-        (self.rewind.is_some() || definition.depends_on_range()) && !definition.has_warm_up()
+        !definition.recomputes_late_points() || self.rewind.is_some() && !definition.has_warm_up()
     }
 
     /// Returns the next statement of the current pass, if any.
@@ -132,9 +132,10 @@ mod tests {
                     1 => progress = Progress::restore(&progress.to_run(&(DatabaseId(1), "cq".into()))),
                     _ => {}
                 }
+                let delayed = now + every * MINUTE * i64::from(event) / 6;
                 let due = query.due_run(progress.last_run, now).expect("no run is due");
-                progress.schedule(query.range(due, now));
-                progress.schedule_run(range);
+                progress.schedule(query.range(due, delayed));
+                progress.schedule_run(query.range(now, delayed));
                 progress.last_run = Some(now);
                 run(&mut progress, &query, &outcomes, &mut write);
             }
