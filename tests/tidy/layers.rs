@@ -24,8 +24,15 @@ const GLOMMIO_USERS: [&str; 4] = [
 
 /// The paths that may use locks and atomics: code that does not run on a core, or that implements
 /// communication between cores.
-const LOCK_USERS: [&str; 6] =
-    ["engine/src/task/relay.rs", "src/runtime/", "src/shell/", "src/client/", "src/tools/", "src/bin/"];
+const LOCK_USERS: [&str; 7] = [
+    "engine/src/disk/gate.rs",
+    "engine/src/task/relay.rs",
+    "src/runtime/",
+    "src/shell/",
+    "src/client/",
+    "src/tools/",
+    "src/bin/",
+];
 
 const PRODUCT: [&str; 3] = ["engine/src/", "net/src/", "src/"];
 

@@ -3,12 +3,14 @@
 //! A file system gives released space to the first writer. The holder of the gate never waits for other
 //! writers, so there is no deadlock, but an operation that has already started may still take some space.
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+
 use flume::{Receiver, Sender};
 
 /// Shared by all cores. It is closed while a [`GateGuard`] exists.
 pub(super) struct Gate {
-    /// A queue with one message for each guard.
-    guards: (Sender<()>, Receiver<()>),
+    guards: AtomicUsize,
     /// A queue with one sender for each waiting operation. Dropping the sender wakes it.
     waiters: (Sender<Sender<()>>, Receiver<Sender<()>>),
 }
@@ -17,18 +19,18 @@ pub(super) struct GateGuard<'a>(&'a Gate);
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { guards: flume::unbounded(), waiters: flume::unbounded() }
+        Self { guards: AtomicUsize::new(0), waiters: flume::unbounded() }
     }
 }
 
 impl Gate {
     pub(super) fn close(&self) -> GateGuard<'_> {
-        let _ = self.guards.0.send(());
+        self.guards.fetch_add(1, SeqCst);
         GateGuard(self)
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        !self.guards.1.is_empty()
+        self.guards.load(SeqCst) > 0
     }
 
     pub(super) async fn wait_until_open(&self) {
@@ -45,8 +47,7 @@ impl Gate {
 
 impl Drop for GateGuard<'_> {
     fn drop(&mut self) {
-        let _ = self.0.guards.1.try_recv();
-        if !self.0.is_closed() {
+        if self.0.guards.fetch_sub(1, SeqCst) == 1 {
             drop(self.0.waiters.1.drain());
         }
     }
