@@ -7,7 +7,7 @@ use tidemark_meta::ClusterMeta;
 
 use super::importer::tasks_on_target;
 use super::source::{Source, SourceGroup};
-use super::state::{Progress, State};
+use super::state::{Progress, State, TaskRecord};
 use crate::common::metadata::Schema;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::plan::{Line, Plan};
@@ -25,8 +25,9 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
     let (imported, has_tasks) = (BTreeSet::from_iter(&state.progress.imported), state.has_tasks());
     let is_imported = |group: &SourceGroup| {
         let tasks = tasks_on_target(group, meta, false);
+        let is_whole = |record: &TaskRecord| record.measurements.iter().all(|it| it.skipped == 0);
         let has_run =
-            !tasks.is_empty() && tasks.iter().all(|task| !has_tasks || state.task(task.id).is_some());
+            !tasks.is_empty() && tasks.iter().all(|it| !has_tasks || state.task(it.id).is_some_and(is_whole));
         evidence(group, meta).is_some_and(|it| imported.contains(&it))
             || state.progress.may_have_imported && has_run
     };

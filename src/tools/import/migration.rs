@@ -192,8 +192,7 @@ impl Migration {
         if pass == Pass::Again && !totals.as_ref().is_ok_and(Totals::is_complete) {
             outln!("note: when you run the command again to resume, leave out -reimport");
         }
-        // Skipped values are saved in a file, so they need no other run.
-        if totals.as_ref().is_ok_and(|totals| !totals.has_missing_data) {
+        if totals.as_ref().is_ok_and(Totals::is_complete) {
             let meta = target.metadata()?;
             self.state.progress.imported.extend(evidence(source, &meta));
             self.state.save_progress()?;

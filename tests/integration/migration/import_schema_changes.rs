@@ -28,6 +28,7 @@ fn reimport_restores_the_values_that_a_drop_removed() {
         // A forwarded write creates the fields again.
         write(&node, "d", &["m k=4,v=4 2"]);
         import(&backup, &node, "").fails_with("were not checked");
+        import(&backup, &node, "-finish").fails_with("no complete import");
         let text = import(&backup, &node, "-reimport").succeeds().text;
         assert!(!text.contains("skipped values") && !text.contains("changed after"), "{text}");
         assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
@@ -108,7 +109,7 @@ fn import_of_another_source_keeps_the_progress() {
     let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
     unfinished.migrate(&twin, &unfinished.target);
     unfinished.assert_resume_keeps_deletes();
-    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
+    import(&unfinished.backup, &unfinished.target, "-finish -ignore-missing").succeeds();
 }
 
 #[test]

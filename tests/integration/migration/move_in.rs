@@ -215,7 +215,7 @@ fn online_import_keeps_live_writes_and_defers_expiry_until_finish() {
         client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
     assert!(paused.contains(r#"["year long","0s","168h0m0s",1,false]"#), "{paused}");
     assert!(!paused.contains("hourly") && !paused.contains("away"), "{paused}");
-    stdout_of_success(&import(&["-finish"]));
+    stdout_of_success(&import(&["-finish", "-ignore-missing"]));
     let resumed =
         client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
     assert!(resumed.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{resumed}");
