@@ -128,7 +128,7 @@ impl Migration {
         is_complete &= metadata.print();
         if let Step::Import { pass, .. } = self.step {
             if is_complete {
-                self.state.reset_tasks(&self.source)?;
+                self.state.end_import(&self.source)?;
             }
             totals.print_result("import", &self.source, pass, is_complete);
         }
@@ -230,9 +230,7 @@ fn plan_import(
         let has_query = running.is_some() && target.client().is_some();
         plan.extend(Line::Conflict, finish::refuse_replace(Some(&source.schema), has_query, state, meta));
     }
-    if pass != Pass::Resume {
-        state.reset_tasks(source)?;
-    }
+    state.begin_import(source, pass == Pass::Resume)?;
     let outdated = evidence(source, meta);
     state.progress.imported.retain(|group| !outdated.contains(group));
     state.progress.may_have_imported = false;

@@ -87,6 +87,8 @@ pub(super) struct Progress {
     pub paused: Vec<u64>,
     /// The source server, source group and policy of each group whose last import lacked nothing.
     pub imported: Vec<(u64, u64, u64)>,
+    /// The source server and source groups of each import that has begun and has not succeeded.
+    pub unfinished: Vec<Vec<(u64, u64)>>,
     /// The policies for which `-finish` has run.
     pub finished: Vec<u64>,
     /// By database, the time of its first source. Clients may have begun to switch at any time after it.
@@ -121,6 +123,7 @@ binary_struct!(Progress {
     planned,
     paused,
     imported,
+    unfinished,
     finished,
     started,
     may_have_paused,
@@ -211,13 +214,35 @@ impl State {
         Ok(())
     }
 
-    /// Makes the next import of `source` start afresh. The records stay, so that it notices changed values.
-    pub(super) fn reset_tasks(&mut self, source: &Source) -> Result<()> {
-        let groups = BTreeSet::from_iter(source.groups.iter().filter(|it| !it.is_empty()).map(|it| it.id));
-        let server = source.groups.first().map(|group| group.server_id);
-        let ids =
-            self.tasks.keys().filter(|id| id.cluster == self.cluster && groups.contains(&id.source_group));
-        let own = ids.map(|id| TaskId { server, ..*id });
+    /// Records that an import of `source` begins. Unless it `resumes`, it repeats all tasks.
+    pub(super) fn begin_import(&mut self, source: &Source, resumes: bool) -> Result<()> {
+        let groups = group_ids(source);
+        self.forget_imports_within(&groups);
+        self.progress.unfinished.push(groups.iter().copied().collect());
+        if resumes { Ok(()) } else { self.reset_tasks(&groups) }
+    }
+
+    /// Makes the next import of `source` start afresh, except in the groups of another, unfinished import.
+    pub(super) fn end_import(&mut self, source: &Source) -> Result<()> {
+        let mut groups = group_ids(source);
+        self.forget_imports_within(&groups);
+        for group in self.progress.unfinished.iter().flatten() {
+            groups.remove(group);
+        }
+        self.save_progress()?;
+        self.reset_tasks(&groups)
+    }
+
+    fn forget_imports_within(&mut self, groups: &BTreeSet<(u64, u64)>) {
+        self.progress.unfinished.retain(|import| !import.iter().all(|it| groups.contains(it)));
+    }
+
+    /// The records stay, so that the next import notices changed values.
+    fn reset_tasks(&mut self, groups: &BTreeSet<(u64, u64)>) -> Result<()> {
+        let Some(&(server, _)) = groups.first() else { return Ok(()) };
+        let is_selected =
+            |id: &&TaskId| id.cluster == self.cluster && groups.contains(&(server, id.source_group));
+        let own = self.tasks.keys().filter(is_selected).map(|id| TaskId { server: Some(server), ..*id });
         let reset = own.filter_map(|id| Some((id, TaskRecord { is_done: false, ..self.task(id)?.clone() })));
         self.save_tasks(reset.collect())
     }
@@ -226,6 +251,11 @@ impl State {
         let Some(file) = &mut self.file else { return Ok(()) };
         file.write_all(frames).and_then(|()| file.sync_all()).map_err(failed_to("write", &self.path))
     }
+}
+
+/// Returns the server's ID and the group's for each group that is not empty.
+fn group_ids(source: &Source) -> BTreeSet<(u64, u64)> {
+    source.groups.iter().filter(|it| !it.is_empty()).map(|it| (it.server_id, it.id)).collect()
 }
 
 fn encode(entries: impl IntoIterator<Item = Entry>) -> Vec<u8> {

@@ -107,8 +107,12 @@ fn import_of_another_source_keeps_the_progress() {
     let unfinished = UnfinishedImport::new();
     // This server has the same names, shard group ids and time ranges.
     let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
-    unfinished.migrate(&twin, &unfinished.target);
-    unfinished.assert_resume_keeps_deletes();
+    let newer_group = Repository::new();
+    newer_group.backup(&unfinished.source, "-portable -start 1970-02-01T00:00:00Z").succeeds();
+    for other in [twin, newer_group] {
+        unfinished.migrate(&other, &unfinished.target);
+        unfinished.assert_resume_keeps_deletes();
+    }
     import(&unfinished.backup, &unfinished.target, "-finish -ignore-missing").succeeds();
 }
 
