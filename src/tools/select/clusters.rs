@@ -1,11 +1,12 @@
 //! Chooses the cluster whose snapshots a command reads. It is the one that the command line names, or else
 //! the target's if that has any snapshot in the repository, or else the only one with the requested data.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use tidemark_cli::server::SnapshotChoice;
 
-use super::snapshots::{Found, Request, Selector};
+use super::snapshots::{Found, Request, Selector, has_files};
 use crate::Result;
 use crate::common::units::parse_time;
 use crate::repository::snapshot::Snapshot;
@@ -108,9 +109,28 @@ impl<'a> Index<'a> {
         }
     }
 
-    pub(super) fn note_other_clusters(&self, chosen: u64) -> Option<String> {
-        let flags = Vec::from_iter(self.clusters.iter().filter(|it| it.0 != chosen).map(|it| it.1.as_str()));
-        (!flags.is_empty())
-            .then(|| format!("to read another cluster's snapshots, add {}", flags.join(" or ")))
+    /// Names the newest snapshot with requested points of each cluster but the `chosen` one.
+    pub(super) fn note_other_clusters(&self, chosen: u64, request: &Request) -> Vec<String> {
+        let note = |(id, flag): &(u64, String)| {
+            let Ok(Found::Points(request, snapshots)) = self.selector(*id).search(request) else {
+                return None;
+            };
+            snapshots.iter().find_map(|snapshot| {
+                let groups = request.scope.groups(&snapshot.meta).filter(|it| has_files(snapshot, it.info));
+                let names = groups.map(|it| format!("{}.{}", it.database.name, it.policy.name));
+                let names = Vec::from_iter(BTreeSet::from_iter(names)).join(", ");
+                (!names.is_empty()).then(|| {
+                    format!(
+                        "another cluster's {} has points of {names}; to read them, add \
+                         -snapshot {} or {flag}",
+                        snapshot.describe(),
+                        snapshot.id
+                    )
+                })
+            })
+        };
+        let hint = |flag| format!("to read another cluster's snapshots, add {flag}");
+        let others = self.clusters.iter().filter(|it| it.0 != chosen);
+        others.map(|it| note(it).unwrap_or_else(|| hint(&it.1))).collect()
     }
 }

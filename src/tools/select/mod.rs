@@ -58,7 +58,7 @@ impl Selected {
         let (primary, selector) = (&snapshots[0], index.selector(snapshots[0].meta.cluster_id));
         let mut notes = leftovers::renamed(selector.newest_first().flatten(), &request.scope);
         notes.extend(leftovers::notes(&snapshots, selector.older_than(primary), &request));
-        notes.extend(index.note_other_clusters(primary.meta.cluster_id));
+        notes.extend(index.note_other_clusters(primary.meta.cluster_id, &request));
         let mut fallbacks = Vec::new();
         if choice.fill_gaps {
             let entries = repository.entries()?.into_iter().rev().skip_while(|entry| entry.id != primary.id);

@@ -37,10 +37,10 @@ fn shared_repository_never_supplies_another_cluster_on_a_guess() {
     execute(&other, "CREATE DATABASE e");
     write(&other, "e", &["m v=3 1"]);
     repository.snapshot(&ours, "");
-    repository.snapshot(&other, "");
+    let hint = format!("e.autogen; to read them, add -snapshot {}", repository.snapshot(&other, ""));
     let [own_flag, other_flag] = [0, 1].map(|at| format!("-cluster {}", cluster_of(&repository, at)));
 
-    repository.restore(&ours, "-replace").succeeds().prints(&other_flag);
+    repository.restore(&ours, "-replace").succeeds().prints(&other_flag).prints(&hint);
     assert_points(&ours, "d", &["m v=1 1"]);
     repository.restore(&ours, "-db e").fails_with("only the snapshots of other clusters").prints(&other_flag);
     repository.restore(&ours, &format!("-db e {other_flag}")).succeeds();
