@@ -42,7 +42,7 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
     ))
 }
 
-/// Makes the queries recompute every window since the first import, because InfluxDB's results are partial
+/// Makes the queries go over every window since the first import, because InfluxDB's results are partial
 /// once clients begin to switch. Leaves out those whose input the source may no longer have.
 pub(super) fn rewind_queries(schema: &mut Schema, progress: &Progress, meta: &ClusterMeta, plan: &mut Plan) {
     let original = schema.clone();

@@ -21,7 +21,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{
-    ExistingResults, Objects, Outcome, Queries, plan_containers, plan_subscriptions,
+    ExistingResults, Objects, Outcome, QUERY_DELAY_NS, Queries, plan_containers, plan_subscriptions,
 };
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
@@ -53,6 +53,8 @@ impl Migration {
         let alternative = |error| format!("{error}, or use another -work to import under the source's names");
         plan.extend(Line::Conflict, renamed.map(alternative));
         retention::record_paused(&source, &mut state.progress, meta, now);
+        let last_run = source.schema.queries().find_map(|(_, query)| Some(query.run.as_ref()?.last_run));
+        let source_end = last_run.map(|it| it.saturating_add(QUERY_DELAY_NS));
         if let Step::Finish { .. } = step {
             finish::rewind_queries(&mut source.schema, &state.progress, meta, plan);
         }
@@ -97,7 +99,10 @@ impl Migration {
             let choice = args.subscriptions.or(Some(SubscriptionChoice::Create));
             // A query that needs a dropped policy is missing, so retention keeps its input.
             let schema = if args.ignore_missing { &source.schema } else { &with_dropped };
-            let queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
+            let mut queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
+            if let Step::Finish { verify } = step {
+                queries.keep_unverified(source_end.filter(|_| verify), args.ignore_missing, target, plan);
+            }
             (queries, plan_subscriptions(&source.schema, target, choice, plan))
         });
         Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })

@@ -95,7 +95,7 @@ fn finish_recomputes_the_windows_since_the_first_import() {
     write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 1)]);
     let file = std::fs::File::open(backup.path.join("meta.00"));
     file.and_then(|file| file.set_modified(SystemTime::now())).expect("failed to set the time");
-    for step in ["", "-finish"] {
+    for step in ["", "-finish -verify"] {
         import(&backup, &node, step).succeeds();
     }
     assert_total(&node, "d..n", 10);
@@ -110,7 +110,7 @@ fn finish_keeps_the_results_whose_input_has_expired_in_the_source() {
     later.databases[0].policies[0].duration = 5 * 3_600 * 1_000_000_000;
     later.databases[0].continuous_queries.push(continuous_query("q", SUM));
     create_source(&backup.path, Format::Legacy, &later);
-    import(&backup, &node, "-finish").succeeds().prints("whose input has expired");
+    import(&backup, &node, "-finish -verify").succeeds().prints("whose input has expired");
     assert_total(&node, "d..n", 100);
 }
 
@@ -129,12 +129,31 @@ fn released_tools_can_read_the_metadata_during_a_catch_up() {
 }
 
 #[test]
-fn migration_recomputes_existing_results() {
-    let (node, backup, hour) = old_backup(&[("q", SUM)]);
-    import(&backup, &node, "").succeeds();
-    write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
-    import(&backup, &node, "-finish").succeeds();
-    assert_total(&node, "d..n", 10);
+fn finish_keeps_a_forwarded_result_whose_input_is_not_verified() {
+    // The backup is older than the result, so comparing with it proves nothing about that window.
+    for flags in ["-finish", "-finish -ignore-missing", "-finish -verify"] {
+        let (node, backup, hour) = old_backup(&[("q", SUM)]);
+        import(&backup, &node, "").succeeds();
+        write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
+        import(&backup, &node, flags).succeeds().prints("keep: the results of continuous query q");
+        assert_total(&node, "d..n", 109);
+    }
+}
+
+#[test]
+fn finish_needs_a_flag_for_the_result_of_an_open_window() {
+    for (flags, total) in [("-finish -verify", 10), ("-finish -ignore-missing", 109)] {
+        let (node, backup, hour) = old_backup(&[("q", SUM)]);
+        import(&backup, &node, "").succeeds();
+        write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 4)]);
+        let (mut later, mut query) = (metadata(), continuous_query("q", SUM));
+        query.query = query.query.replace(" BEGIN", " RESAMPLE EVERY 10m BEGIN");
+        later.databases[0].continuous_queries.push(query);
+        create_source(&backup.path, Format::Legacy, &later);
+        import(&backup, &node, "-finish").fails_with("computes open windows");
+        import(&backup, &node, flags).succeeds();
+        assert_total(&node, "d..n", total);
+    }
 }
 
 #[test]

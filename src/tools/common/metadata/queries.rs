@@ -5,6 +5,7 @@ use tidemark_influxql::ast::{CreateContinuousQuery, MeasurementName, Statement};
 use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
 use tidemark_query::check_continuous_query;
+use tidemark_query::compile::compile;
 use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{Object, Objects};
@@ -17,6 +18,7 @@ use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
 use crate::common::shard_groups::RequiredRange;
 use crate::common::target::Target;
+use crate::common::units::format_time;
 
 #[derive(Default)]
 pub(crate) struct Queries {
@@ -28,8 +30,8 @@ struct NewQuery {
     create: CreateContinuousQuery,
     run: Option<ContinuousQueryRun>,
     results: ExistingResults,
-    /// Whether it writes to the very retention policy that was backed up.
-    is_at_origin: bool,
+    /// Whether [`ExistingResults::Keep`] applies even if the target has no result from after the backup.
+    keeps_last: bool,
     /// The database and name of each retention policy that it uses. Its target is first.
     policies: Vec<(String, String)>,
     /// Whether the source or the target has all of them.
@@ -109,9 +111,53 @@ impl Queries {
             Err(error) => return plan.push(Line::Missing, format!("{object}: {error}")),
         }
         let into = policies.first().and_then(|it| target.meta.retention_policy(&it.0, &it.1));
-        let is_at_origin = into.is_some_and(|it| schema.original_ids.contains(&it.id.0));
+        // The very policy that was backed up has its own results.
+        let keeps_last = into.is_some_and(|it| schema.original_ids.contains(&it.id.0));
         let results = into.map_or(ExistingResults::Recompute, |_| results);
-        self.new.push(NewQuery { create, run: query.run.clone(), results, is_at_origin, policies, can_run });
+        self.new.push(NewQuery { create, run: query.run.clone(), results, keeps_last, policies, can_run });
+    }
+
+    /// Makes each query keep the target's results, unless the input of all of them is verified. That holds
+    /// for those that the source had computed by `verified_until`. Keeping the result of a window that was
+    /// still open is a conflict, unless the caller `accepts_partial` ones.
+    pub(crate) fn keep_unverified(
+        &mut self,
+        verified_until: Option<i64>,
+        accepts_partial: bool,
+        target: &Target,
+        plan: &mut Plan,
+    ) {
+        let Some(client) = target.client() else { return };
+        let exists = |it: &(String, String)| target.meta.retention_policy(&it.0, &it.1).is_some();
+        for query in self.new.iter_mut().filter(|it| it.policies.first().is_some_and(exists)) {
+            let interval = compile(&query.create.select, 0).ok().and_then(|it| Some(it.interval?.every));
+            let Some((interval, run)) = interval.zip(query.run.as_ref()) else { continue };
+            let start = run.last_run.saturating_sub(look_back(&query.create).unwrap_or(interval));
+            let computes_open = (1..interval).contains(&query.create.resample_every);
+            // A result has the time of its window's start.
+            let lag = if computes_open { 0 } else { interval };
+            let verified = verified_until.map_or(start, |end| end.saturating_sub(lag));
+            let has_unverified = query.has_results_after(verified, client).unwrap_or(true);
+            if has_unverified || verified_until.is_none() {
+                (query.results, query.keeps_last) = (ExistingResults::Keep, true);
+            }
+            let (object, start) = (query.object(), format_time(start));
+            if has_unverified && computes_open && !accepts_partial {
+                let text = format!(
+                    "{object} computes open windows, so its last result may be partial, but its input is not \
+                     verified; use -verify with InfluxDB's final files to recompute its results, or \
+                     -ignore-missing to keep them"
+                );
+                plan.push(Line::Conflict, text);
+            } else if has_unverified {
+                let text = format!(
+                    "the results of {object} after {start}, because their input is not verified; those from \
+                     when clients switched may be partial: run its SELECT for that time, or drop the query \
+                     and run -finish -verify with InfluxDB's final files"
+                );
+                plan.push(Line::Keep, text);
+            }
+        }
     }
 
     /// Returns a note if an existing query with this text will ignore the missed windows of a new one.
@@ -176,19 +222,19 @@ impl NewQuery {
     /// The backup's last result may be partial, so it is kept only among the target's own results.
     fn restored(&self, target: &AdminClient) -> RestoredQuery {
         let CreateContinuousQuery { database, name, .. } = &self.create;
+        let end = self.run.as_ref().map(|run| run.last_run.saturating_add(QUERY_DELAY_NS));
         let keeps = self.results == ExistingResults::Keep
-            && (self.is_at_origin || self.has_later_results(target).unwrap_or(true));
+            && (self.keeps_last || end.and_then(|end| self.has_results_after(end, target)).unwrap_or(true));
         let results = if keeps { ExistingResults::Keep } else { ExistingResults::Recompute };
         RestoredQuery::new(database, name, statement(&self.create), self.run.as_ref(), results)
     }
 
-    fn has_later_results(&self, target: &AdminClient) -> Option<bool> {
+    fn has_results_after(&self, time: i64, target: &AdminClient) -> Option<bool> {
         let name = match &self.create.select.target.as_ref()?.measurement.name {
             MeasurementName::Name(name) => quote_ident(name),
             _ => "/.*/".to_owned(),
         };
         let [database, policy] = self.policies.first().map(|it| [&it.0, &it.1].map(|it| quote_ident(it)))?;
-        let time = self.run.as_ref()?.last_run.saturating_add(QUERY_DELAY_NS);
         let select = format!("SELECT *::field FROM {database}.{policy}.{name} WHERE time > {time} LIMIT 1");
         Some(target.select(&select).ok()?.results.iter().any(|result| !result.series.is_empty()))
     }
