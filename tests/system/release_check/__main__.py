@@ -29,6 +29,11 @@ def head() -> str:
     return git("rev-parse", "--short=8", "HEAD")
 
 
+def commits_of_this_version() -> list[str]:
+    first = git("log", "-1", "--format=%H", "-G^version = ", "--", "Cargo.toml")
+    return git("rev-list", "--abbrev-commit", "--abbrev=8", "HEAD", "--not", f"{first}^@").split()
+
+
 def check_commit(commit: str, untracked: str = "no") -> None:
     changes = git("status", "--short", f"--untracked-files={untracked}")
     if changes or head() != commit:
@@ -52,7 +57,7 @@ def main() -> int:
     for name in set(arguments.parts) - set(names):
         parser.error(f"unknown part {name}; see --help")
     directory = Path(os.environ["TARGET_DIR"]) / "release-check"
-    journal = Journal(directory, head(), PARTS)
+    journal = Journal(directory, head(), PARTS, commits_of_this_version())
     unproven = [part for part in PARTS if not journal.has_passed(part)]
     check_commit(journal.commit, untracked="normal")
     if arguments.report:

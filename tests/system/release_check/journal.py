@@ -2,6 +2,7 @@
 
 import json
 import os
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -17,8 +18,9 @@ class Run:
 
 
 class Journal:
-    def __init__(self, directory: Path, commit: str, parts: list[Part]) -> None:
-        self.commit, self.parts = commit, parts
+    def __init__(self, directory: Path, commit: str, parts: list[Part], earlier: Sequence[str] = ()) -> None:
+        """`earlier` has the other commits whose results count, newest first."""
+        self.commit, self.parts, self.earlier = commit, parts, earlier
         self.path, self.logs = directory / "runs.json", directory / commit
         self.logs.mkdir(parents=True, exist_ok=True)
         self.runs = [Run(**run) for run in json.loads(self.path.read_text())] if self.path.exists() else []
@@ -41,8 +43,7 @@ class Journal:
 
     def last_runs(self, part: Part) -> list[Run]:
         """Returns the runs on this commit, or else those on the last commit that has any."""
-        runs = self.runs_of(part, self.commit) or [run for run in self.runs if run.part == part.name]
-        return self.runs_of(part, runs[-1].commit) if runs else []
+        return next(filter(None, (self.runs_of(part, it) for it in [self.commit, *self.earlier])), [])
 
     def open_parts(self) -> list[str]:
         """Returns the parts that the report shows as failed or not run."""

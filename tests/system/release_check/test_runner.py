@@ -29,7 +29,7 @@ class RunnerTest(unittest.TestCase):
         self.assertFalse(run([user, other], journal, lambda: None))
         results = [journal.result(part).split(" in ")[0] for part in journal.parts]
         self.assertEqual(results, ["FAILED", "not run", "passed"])
-        self.assertEqual(Journal(self.directory, "b", journal.parts).open_parts(), ["build", "user"])
+        self.assertEqual(Journal(self.directory, "b", journal.parts, ["a"]).open_parts(), ["build", "user"])
 
     def test_interruption_keeps_only_finished_results(self) -> None:
         parts = [Part(name, Lane.TIMED, f"touch {name}", None) for name in ("first", "second")]
@@ -43,7 +43,8 @@ class RunnerTest(unittest.TestCase):
         part = Part("flaky", Lane.TIMED, "! mkdir once", None)
         outcomes = [run([part], Journal(self.directory, "a", [part]), lambda: None) for _ in range(2)]
         self.assertEqual(outcomes, [False, True])
-        later = Journal(self.directory, "b", [part])
+        self.assertEqual(Journal(self.directory, "unrelated", [part]).open_parts(), ["flaky"])
+        later = Journal(self.directory, "b", [part], ["a"])
         self.assertFalse(later.has_passed(part))
         self.assertRegex(later.result(part), r"^passed in \d+ s on a; earlier failures: 1$")
 
