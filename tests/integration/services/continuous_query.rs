@@ -557,6 +557,20 @@ fn retried_runs_do_not_replace_the_results_of_later_runs() {
 }
 
 #[test]
+fn backlog_of_runs_does_not_wait_for_the_run_interval() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    client.write("db=db", "n x=true 0");
+    client.write("db=db", &String::from_iter((0..30).map(|minute| format!("m v=1 {}\n", minute * MINUTE))));
+    create_query(&client, "SELECT cumulative_sum(sum(v)) AS x INTO n FROM m GROUP BY time(1m)");
+    (1..30).for_each(|minute| run_query_at(&client, "cq", minute * MINUTE));
+    client.query("db", "DROP MEASUREMENT n");
+    run_query_at(&client, "cq", 30 * MINUTE);
+    wait_until("all runs are repeated", || windows(&client, "n").len() == 30);
+}
+
+#[test]
 fn failed_runs_of_a_cumulative_sum_delay_no_later_run() {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();

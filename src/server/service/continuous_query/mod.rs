@@ -58,7 +58,7 @@ pub(crate) use watches::initial_watches;
 /// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
 
-/// The shortest wait between two rounds of a catch-up.
+/// The shortest wait between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Stored error messages are truncated to this length.
@@ -189,10 +189,12 @@ impl Service {
         }
     }
 
-    /// Waits for the next round. Missed windows do not wait for the `run-interval`.
+    /// Waits for the next round. Missed windows and backlogs do not wait for the `run-interval`.
     async fn pause(&self) {
         let runtime = self.cores.runtime();
-        let attempts = self.progress.values().filter_map(|it| it.next_attempt_in(runtime.monotonic_ns()));
+        let attempts = self.progress.values().filter_map(|it| {
+            it.next_attempt_in(runtime.monotonic_ns()).or(it.pass.has_backlog().then_some(Duration::ZERO))
+        });
         let delay = attempts.map(|it| it.max(PAUSE_MIN)).fold(self.settings.run_interval, Duration::min);
         let until_restore = async {
             loop {
@@ -313,6 +315,7 @@ impl Service {
                     Ok(definition) => definition,
                     Err(error) => {
                         progress.catch_up.take_if(|_| !requested.contains_key(&key));
+                        progress.pass = Pass::default();
                         // Report the error once, not in every round.
                         if progress.error != error {
                             self.record_failure(&key, &database.name, error);
