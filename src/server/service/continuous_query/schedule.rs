@@ -144,9 +144,11 @@ impl Definition {
         self.run_schedule.bounds(last_run).1
     }
 
-    /// Returns the start of the oldest window that a run at time `run` computes.
+    /// Returns the start of the oldest window that a run at time `run` computes. Even if runs and windows
+    /// are not aligned, it includes the window that was open at the previous run.
     fn range_start(&self, run: i64) -> i64 {
-        self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1))
+        let previous_run = self.last_run(run.saturating_sub(1));
+        self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1).min(previous_run))
     }
 
     /// Returns the range of the last run that computes the oldest window of `range`, from that window on, and
@@ -155,6 +157,7 @@ impl Definition {
     pub(super) fn oldest_run(&self, range: TimeRange, last_run: i64) -> Option<(TimeRange, TimeRange)> {
         let window_end = self.windows.bounds(range.start).1;
         let run = self.last_run(window_end.saturating_add(self.look_back - self.interval));
+        let run = if self.closed_before(run) < window_end { self.run_after(run) } else { run };
         let closed = self.closed_before(run).max(window_end);
         let end = self.range(run, run).end.max(closed);
         let is_newest = run >= last_run && end >= range.end;
@@ -418,6 +421,12 @@ mod tests {
         // The query still runs after the clock moves back.
         check(&query, Some(600), 70 * 60, Some((60, 70, 70)));
         assert_eq!(query.closed_before(70 * MINUTE), 70 * MINUTE);
+    }
+
+    #[test]
+    fn unaligned_runs_compute_every_window_after_its_end() {
+        check(&query("RESAMPLE EVERY 15m", "time(10m)"), Some(15), 30 * 60, Some((10, 30, 30)));
+        check(&query("RESAMPLE EVERY 7m", "time(10m)"), Some(7), 14 * 60, Some((0, 10, 14)));
     }
 
     #[test]

@@ -107,7 +107,7 @@ mod tests {
 
         #[test]
         fn failures_outages_and_new_leaders_do_not_change_the_results(
-            every in prop::sample::select(vec![1, 2, 4, 6]),
+            every in 1..7i64,
             overlap in 0..4i64,
             warm_up in 0..3usize,
             field in prop::sample::select(vec!["cumulative_sum(sum(v))", "holt_winters(sum(v), 3, 0)"]),
