@@ -52,11 +52,8 @@ pub(crate) use catch_up::validate;
 use late_reports::ReportCollector;
 use pass::Pass;
 use progress::Progress;
-use schedule::Definition;
+use schedule::{CATCH_UP_WINDOWS_MAX, Definition};
 pub(crate) use watches::initial_watches;
-
-/// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
-const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
 
 /// The shortest wait between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(1);

@@ -5,7 +5,6 @@
 
 use tidemark_engine::model::TimeRange;
 
-use super::steps::Step;
 use crate::write::late_points::TimeRangeSet;
 
 /// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
@@ -14,6 +13,16 @@ const WINDOWS_MAX: i64 = 1_000;
 
 /// The delay before the next pass if a replica was stale, unless the query is due earlier.
 const STALE_RETRY_NS: i64 = 10_000_000_000;
+
+/// The windows of one statement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Step {
+    pub range: TimeRange,
+    /// The part of `range` that no other statement needs to compute.
+    pub finished: TimeRange,
+    /// The windows whose results are stored. Those of a forecast go beyond `range`.
+    pub stored: TimeRange,
+}
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pass {

@@ -11,9 +11,8 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{CatchUp, ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
 
 use super::QueryKey;
-use super::pass::Pass;
+use super::pass::{Pass, Step};
 use super::schedule::{Definition, QualifiedMeasurement};
-use super::steps::Step;
 use crate::cores::{LatePointRanges, Now};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::versioned_ranges::VersionedRanges;

@@ -24,6 +24,9 @@ use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 use tidemark_query::window_history::{History, forecast_windows};
 
+/// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
+pub(super) const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
+
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
 
@@ -193,7 +196,7 @@ impl Definition {
     /// Returns the windows that read points in `range` or whose results depend on them. `range` may be
     /// unbounded, and the result is exact only within `span`. Returns `None` if `range` is far from `span`.
     pub(crate) fn windows_depending_on(&self, range: TimeRange, span: TimeRange) -> Option<TimeRange> {
-        let forecast = forecast_windows(&self.select).min(super::CATCH_UP_WINDOWS_MAX) as u64;
+        let forecast = forecast_windows(&self.select).min(CATCH_UP_WINDOWS_MAX) as u64;
         let history = self.history.map_or(forecast, |history| history.windows);
         let count = history.max(earlier_windows_read(&self.select) as u64);
         // The extra window allows for daylight saving time.

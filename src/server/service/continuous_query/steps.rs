@@ -17,18 +17,9 @@
 
 use tidemark_engine::model::TimeRange;
 
+use super::pass::Step;
 use super::progress::Progress;
 use super::schedule::Definition;
-
-/// The windows of one statement.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Step {
-    pub range: TimeRange,
-    /// The part of `range` that no other statement needs to compute.
-    pub finished: TimeRange,
-    /// The windows whose results are stored. Those of a forecast go beyond `range`.
-    pub stored: TimeRange,
-}
 
 impl Progress {
     pub(super) fn repeats_runs(&self, definition: &Definition) -> bool {
