@@ -12,7 +12,7 @@ use tidemark_query::error::QueryError;
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::{Cell, CollectingSink};
 
-use super::steps::Step;
+use super::pass::Step;
 use super::{Job, Service};
 use crate::cores::counters;
 use crate::read::STALE_REPLICA_ERROR;
