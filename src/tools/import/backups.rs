@@ -320,7 +320,16 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         false => Absence::NotBackedUp,
     });
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
-    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+    Ok(Inventory {
+        metadata,
+        metadata_path,
+        shards,
+        explain_absence,
+        has_older_backups,
+        written_at,
+        notes,
+        is_backup: true,
+    })
 }
 
 /// Returns a note if the shards of `database` are in one of the `newer` metadata files, which lack that name.
@@ -405,7 +414,16 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
             (false, false) => Absence::NotBackedUp,
         }
     });
-    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+    Ok(Inventory {
+        metadata,
+        metadata_path,
+        shards,
+        explain_absence,
+        has_older_backups,
+        written_at,
+        notes,
+        is_backup: true,
+    })
 }
 
 fn starts_after(shard: ListedShard<'_>, time: Option<i64>) -> bool {

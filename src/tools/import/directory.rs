@@ -43,7 +43,16 @@ pub(super) fn list(path: &Path) -> Result<Inventory> {
         }
     });
     let has_older_backups = false;
-    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+    Ok(Inventory {
+        metadata,
+        metadata_path,
+        shards,
+        explain_absence,
+        has_older_backups,
+        written_at,
+        notes,
+        is_backup: false,
+    })
 }
 
 /// Returns the process ID of an influxd that has a file of `source` open. InfluxDB takes no lock, so this

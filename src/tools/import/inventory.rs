@@ -68,6 +68,7 @@ pub(super) struct Inventory {
     pub has_older_backups: bool,
     /// When the source last ran, in Unix nanoseconds.
     pub written_at: Option<i64>,
+    pub is_backup: bool,
     pub notes: Vec<String>,
 }
 
@@ -122,7 +123,15 @@ impl Inventory {
         }
         // The source lacks the results of a continuous query that was due or running at that moment.
         let schema = to_schema(&self.metadata, self.written_at.map(|it| it.saturating_sub(QUERY_DELAY_NS)));
-        Source { schema, groups, unlisted, skipped_shards, left_out, notes: self.notes }
+        Source {
+            schema,
+            groups,
+            unlisted,
+            skipped_shards,
+            left_out,
+            notes: self.notes,
+            is_backup: self.is_backup,
+        }
     }
 
     /// The start of InfluxDB's earliest group, in 1677, overflows. A group with any other empty range is

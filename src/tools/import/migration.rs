@@ -100,7 +100,20 @@ impl Migration {
             // A query that needs a dropped policy is missing, so retention keeps its input.
             let schema = if args.ignore_missing { &source.schema } else { &with_dropped };
             let mut queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
-            if let Step::Finish { verify } = step {
+            // The backup with which the migration began proves nothing about later windows.
+            let is_own = |id| {
+                source
+                    .schema
+                    .databases
+                    .iter()
+                    .filter_map(|it| meta.database(&it.name))
+                    .any(|it| it.id.0 == id)
+            };
+            let is_final = !source.is_backup
+                || state.progress.started.iter().any(|it| is_own(it.0) && Some(it.1) < last_run);
+            if let Step::Finish { verify } = step
+                && !(verify && is_final)
+            {
                 queries.keep_unverified(source_end.filter(|_| verify), args.ignore_missing, target, plan);
             }
             (queries, plan_subscriptions(&source.schema, target, choice, plan))

@@ -30,6 +30,8 @@ pub(crate) struct Source {
     pub left_out: Vec<String>,
     /// Notes for the operator.
     pub notes: Vec<String>,
+    /// Whether InfluxDB may have stored more since. Otherwise these are the files of a stopped server.
+    pub is_backup: bool,
 }
 
 /// An InfluxDB shard group and its files.

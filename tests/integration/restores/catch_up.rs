@@ -141,6 +141,17 @@ fn finish_keeps_a_forwarded_result_whose_input_is_not_verified() {
 }
 
 #[test]
+fn finish_with_the_final_files_recomputes_despite_newer_points_in_the_target() {
+    let (node, backup, hour) = old_backup(&[("q", SUM)]);
+    import(&backup, &node, "").succeeds();
+    write(&node, "d", &[&format!("n,host=a v=100 {hour}"), &format!("n other=1 {}", hour + 1_000)]);
+    let file = std::fs::File::open(backup.path.join("meta.00"));
+    file.and_then(|file| file.set_modified(SystemTime::now())).expect("failed to set the time");
+    import(&backup, &node, "-finish -verify").succeeds();
+    assert_total(&node, "d..n", 10);
+}
+
+#[test]
 fn finish_needs_a_flag_for_the_result_of_an_open_window() {
     for (flags, total) in [("-finish -verify", 10), ("-finish -ignore-missing", 109)] {
         let (node, backup, hour) = old_backup(&[("q", SUM)]);
