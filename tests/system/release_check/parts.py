@@ -84,7 +84,9 @@ PARTS = [
     long("model", Lane.BATCH),
     arm64("arm64", "released pages package conformance"),
     arm64("arm64-kernels", "kernel kernel-16k"),
-    arm64("arm64-units", "unit engine"),
+    arm64("arm64-units", "unit"),
+    # The exhaustive engine tests are too slow under emulation.
+    arm64("arm64-engine", "engine -- formats:: portability:: crash:: export:: field_types:: overwrites::"),
     Part("deny", Lane.BATCH, "scripts/test-long deny", None),
     Part("miri", Lane.BATCH, "scripts/test-long miri", None),
 ]
