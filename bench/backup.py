@@ -11,6 +11,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,7 +25,7 @@ from harness import (
     fill_strings,
     log,
     read_strings,
-    report,
+    report_ratio,
     wait_until_idle,
     wait_until_settled,
 )
@@ -36,10 +37,12 @@ GROUPS = 16
 LOAD_LINES = 1000
 LOAD_INTERVAL = 0.02
 LOAD_START_SECONDS = START_SECONDS + (GROUPS + ROUNDS) * 3600
-# Requests per round, with and without a backup. Five of them are slower than the p99.
-LOAD_REQUESTS = 500
+# Requests per round, with and without a backup. Three of them are slower than the p99.
+LOAD_REQUESTS = 300
 # A file system that is mounted with `discard` stalls writes for a moment after large files are deleted.
 DISCARD_SECONDS = 3
+
+compare = partial(report_ratio, "backup")
 
 
 class Cost(NamedTuple):
@@ -140,12 +143,10 @@ class Benchmark:
             seconds = (costs[-1].seconds for costs in (backups, plain_copies, durable_copies))
             log("backup {:.2f} s, cp {:.2f} s, cold cp and sync {:.2f} s".format(*seconds))
         full = median(backups)
-        compare(f"seconds, full backup of {size} MB to cp -r", full.seconds, median(plain_copies).seconds)
-        name = "seconds, full backup to cp -r and sync -f from a cold cache"
+        compare(f"Full backup of {size} MB versus warm `cp -r`, s", full.seconds, median(plain_copies).seconds)
+        name = "Full backup versus cold `cp -r` and `sync -f`, s"
         compare(name, full.seconds, median(durable_copies).seconds, "at most 1.5")
-        compare(
-            f"peak MiB of a backup, {size} MB to {small_size} MB", full.peak_mib, small.peak_mib, "about 1"
-        )
+        compare(f"Backup of {size} MB versus {small_size} MB, peak MiB", full.peak_mib, small.peak_mib)
         return full
 
     def measure_incremental(self, full: Cost) -> None:
@@ -154,8 +155,8 @@ class Benchmark:
             self.fill(max(1, self.megabytes // 100), range(hour, hour + 1))
             changed.append(run(self.directory, *self.backup))
             unchanged.append(run(self.directory, *self.backup))
-        compare("seconds, backup after 1% of new data to full", median(changed).seconds, full.seconds)
-        compare("seconds, backup without a change to full", median(unchanged).seconds, full.seconds)
+        compare("Backup of 1% new data versus a full one, s", median(changed).seconds, full.seconds)
+        compare("Backup without changes versus a full one, s", median(unchanged).seconds, full.seconds)
 
     def measure_restore(self, full: Cost) -> None:
         restores = []
@@ -166,8 +167,8 @@ class Benchmark:
                 restores.append(run(self.directory, target.binary, "restore", "-host", host, self.repository))
                 if (found := read_strings(target, self.megabytes)) != self.written:
                     sys.exit(f"restored (values, checksum) {found}, but {self.written} were written")
-        compare("seconds, restore to full backup", median(restores).seconds, full.seconds)
-        compare("peak MiB, restore to full backup", median(restores).peak_mib, full.peak_mib)
+        compare("Restore versus a full backup, s", median(restores).seconds, full.seconds)
+        compare("Restore versus a full backup, peak MiB", median(restores).peak_mib, full.peak_mib)
 
     def measure_writes(self) -> None:
         # The first requests create the shard group and the series.
@@ -178,7 +179,7 @@ class Benchmark:
             quiet.append(p99_ms(self.write_for(LOAD_REQUESTS)))
             busy.append(p99_ms(self.write_during_backups()))
             log(f"write p99 {busy[-1]:.2f} ms during backups, {quiet[-1]:.2f} ms without")
-        name = "write p99 ms, during a full backup to without"
+        name = "Write p99 during full backups versus none, ms"
         compare(name, statistics.median(busy), statistics.median(quiet), "at most 1.5")
 
     def write_for(self, requests: int) -> list[float]:
@@ -186,11 +187,12 @@ class Benchmark:
         return self.write_while(lambda: self.load_requests < last)
 
     def write_during_backups(self) -> list[float]:
-        """Repeats a full backup until enough requests have overlapped one."""
+        """Makes full backups, each in a new directory, until enough requests have overlapped one."""
         latencies: list[float] = []
+        self.repository.mkdir()
         while len(latencies) < LOAD_REQUESTS:
-            self.remove_repository()
-            with subprocess.Popen(self.backup, stdout=subprocess.DEVNULL) as backup:
+            command = [*self.backup[:-1], tempfile.mkdtemp(dir=self.repository)]
+            with subprocess.Popen(command, stdout=subprocess.DEVNULL) as backup:
                 latencies += self.write_while(partial(is_running, backup))
             if backup.returncode != 0:
                 sys.exit(f"a backup failed with status {backup.returncode}")
@@ -223,17 +225,13 @@ def p99_ms(seconds: list[float]) -> float:
     return statistics.quantiles(seconds, n=100)[-1] * 1000
 
 
-def compare(name: str, value: float, baseline: float, goal: str = "") -> None:
-    report("backup", name, f"{value:.3f} / {baseline:.3f} = {value / baseline:.3f}", goal)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, help="the path of tidemarkd")
     parser.add_argument("directory", type=Path, help="a new directory for the nodes, copies and backups")
     parser.add_argument("--port", type=int, required=True, help="the first of 20 loopback ports")
     parser.add_argument("--megabytes", type=int, default=1000, help="the size of the data")
-    parser.add_argument("--settle", type=float, default=12, help="seconds without disk writes after loading")
+    parser.add_argument("--settle", type=float, default=6, help="seconds without disk writes after loading")
     options = parser.parse_args()
     # Exit through the `finally` blocks, which stop the nodes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

@@ -10,11 +10,16 @@ import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 
 import duckdb  # type: ignore[import-not-found]
 from duck import difference, response_rows
-from harness import START_SECONDS, Node, report, wait_until_idle, wait_until_settled
+from harness import (
+    START_SECONDS,
+    Node,
+    report_ratio,
+    wait_until_idle,
+    wait_until_settled,
+)
 
 HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
 MIDDLE, END = START_SECONDS + WEEK, START_SECONDS + 2 * WEEK
@@ -70,11 +75,10 @@ def milliseconds(run: Callable[[], object]) -> float:
 
 
 def compare(name: str, run: Callable[[], object], baseline: Callable[[], object], goal: float) -> None:
-    """Reports medians of three rounds. The two sides take turns, because the machine's speed drifts."""
+    """Reports the median of three rounds. The sides take turns, because the machine's speed drifts."""
     rounds = [(milliseconds(run), milliseconds(baseline)) for _ in range(3)]
-    times = ", ".join(f"{median(side):.1f}" for side in zip(*rounds, strict=True))
-    report("extensions", f"{name}: ms of each", times)
-    report("extensions", name, f"{median(ms / other for ms, other in rounds):.2f}", f"at most {goal}")
+    ms, baseline_ms = sorted(rounds, key=lambda times: times[0] / times[1])[1]
+    report_ratio("extensions", f"{name}, ms", ms, baseline_ms, f"at most {goal}")
 
 
 @dataclass
@@ -109,14 +113,14 @@ class Benchmark:
 
     def compare_with_duckdb(self, name: str, query: Query) -> None:
         run = self.verified(query)
-        compare(f"{name} over DuckDB", run, lambda: self.database.execute(query.sql).fetchall(), 1)
+        compare(f"{name} versus DuckDB", run, lambda: self.database.execute(query.sql).fetchall(), 1)
 
     def measure(self) -> None:
         plain = self.verified(PLAIN)
-        compare("ranking over the plain query", self.verified(RANKING), plain, 2.2)
-        compare("shifting over the plain query", self.verified(SHIFTING), plain, 2.2)
-        self.compare_with_duckdb("histogram of 17-digit floats", histogram("v"))
-        self.compare_with_duckdb("histogram of one-decimal floats", histogram("rounded"))
+        compare("`SORDER BY` versus the plain query", self.verified(RANKING), plain, 2.2)
+        compare("`shift` versus the plain query", self.verified(SHIFTING), plain, 2.2)
+        self.compare_with_duckdb("Histogram of 17-digit floats", histogram("v"))
+        self.compare_with_duckdb("Histogram of one-decimal floats", histogram("rounded"))
 
 
 def main() -> None:

@@ -27,7 +27,14 @@ GROUP_SECONDS = 7 * 86_400
 
 
 def report(part: str, name: str, value: object, goal: str = "") -> None:
+    """Prints a result. A published one is a single number, and its name may be `ROW | COLUMN`."""
     print(f"{part}\t{name}\t{value}\tgoal: {goal}", flush=True)
+
+
+def report_ratio(part: str, name: str, value: float, baseline: float, goal: str = "") -> None:
+    report(part, f"{name} | Result", f"{value:.4f}")
+    report(part, f"{name} | Baseline", f"{baseline:.4f}")
+    report(part, f"{name} | Ratio", f"{value / baseline:.3f}", goal)
 
 
 def log(message: str) -> None:
@@ -40,6 +47,11 @@ def wait_until(description: str, condition: Callable[[], bool], interval: float 
         if time.monotonic() > deadline:
             sys.exit(f"timed out waiting until {description}")
         time.sleep(interval)
+
+
+def cpu_seconds(pid: int) -> float:
+    user, system = Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 class Node:
@@ -140,8 +152,7 @@ class Node:
         return sum(map(float, values))
 
     def cpu_seconds(self) -> float:
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.process.pid)
 
     def written_bytes(self) -> int:
         counters = dict(

@@ -9,14 +9,15 @@ from table import row, short
 RESULTS = Path(__file__).resolve().parent / "results"
 README = RESULTS.parent.parent / "README.md"
 BEGIN, END = "<!-- bench/headline.py writes what follows -->\n", "<!-- to here -->\n"
-SERVERS = {"tidemark": "Tidemark", "victoria": "VictoriaMetrics", "influxd": "InfluxDB"}
+LOAD = "4,000 hosts × 360 points"
 # Each of these maps a name in a report to its title in the README.
+SERVERS = {"Tidemark": "Tidemark", "VictoriaMetrics": "VictoriaMetrics", "influxd": "InfluxDB"}
 INGEST = {
     "CPU s per million values, settled": (
         "Ingest from 4,000 hosts: CPU seconds per million values, including compaction"
     ),
-    "peak RSS, MiB": "The same load: peak memory, MiB",
-    "disk bytes per value": "The same load: bytes on disk per value",
+    "Peak RSS, MiB": "The same load: peak memory, MiB",
+    "Disk bytes per value": "The same load: bytes on disk per value, without Tidemark's fixed reserve",
 }
 SYSTEMS = {"Tidemark": "Tidemark", "DuckDB": "DuckDB", "influxd": "InfluxDB"}
 QUERIES = {
@@ -44,9 +45,9 @@ def find_row(report: str, section: str, *key: str) -> dict[str, str]:
 
 def figures() -> str:
     text = row("Lower is better", *SERVERS.values()) + "|---|--:|--:|--:|\n"
-    loads = [find_row("compare.md", "Ingest", "CpuOnly 4000 x 300", server) for server in SERVERS]
+    loads = [find_row("compare.md", "Ingest", LOAD, server) for server in SERVERS]
     for column, title in INGEST.items():
-        text += row(title, *(short(float(load[column])) for load in loads))
+        text += row(title, *(short(float(load[column].replace(",", ""))) for load in loads))
     text += "\n" + row("Live data, median ms", *SYSTEMS.values()) + "|---|--:|--:|--:|\n"
     for query, title in QUERIES.items():
         latencies = find_row("states.md", "Live data", f"`{query}`")

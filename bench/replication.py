@@ -109,7 +109,7 @@ def report_usage(groups: int, before: Usage, after: Usage) -> float:
         f"{(b - a) * 100 / seconds:.2f}" for a, b in zip(before.cpu_seconds, after.cpu_seconds, strict=True)
     ]
     written = [str(b - a) for a, b in zip(before.written_bytes, after.written_bytes, strict=True)]
-    report("rest", f"{groups} shard groups, CPU percent of each node", ", ".join(cpu), "each below 1")
+    report("rest", f"{groups} shard groups, CPU percent of each node", ", ".join(cpu))
     report("rest", f"{groups} shard groups, bytes written to disk by each node", ", ".join(written), "each 0")
     traffic = (sum(after.traffic.values()) - sum(before.traffic.values())) / seconds
     report("rest", f"{groups} shard groups, bytes per second between nodes", round(traffic))

@@ -1,9 +1,10 @@
 """Counts what the same load costs on 2, 16 and 64 cores. The machine need not have that many CPUs.
 
-quiet         syncs, bytes, files, messages, sockets and idle work of a quiet database on one node
+quiet         syncs, bytes, files, messages and sockets of a quiet database on one node
 cluster       the same on three nodes
 instructions  instructions per value and per short query of a quiet database, under callgrind and epoll
 bulk          the busiest core's share of a load into an empty database, and its cost versus --baseline
+idle          CPU time of the largest node without requests, alone and in a cluster
 narrow        what one shard sustains with the per-core pools of the largest node
 """
 
@@ -36,15 +37,17 @@ SHORT_QUERY = "SELECT max(f0) FROM cpu WHERE host = 'h7' AND time >= {start}s AN
 SCHEMA_STATEMENT = "SHOW TAG VALUES FROM cpu WITH KEY = host WHERE time >= {start}s"
 CPU_RESULT = "cpu_s_per_million_values"
 RATE_RESULT = "values_per_second"
-RATIO_GOAL = "ratios at most 2"
-GOALS = {
-    "WAL syncs per write": RATIO_GOAL,
-    "disk bytes per write": RATIO_GOAL,
-    "files per group": RATIO_GOAL,
-    "instructions per value": RATIO_GOAL,
-    "instructions per short query": RATIO_GOAL,
-    "busiest core over an even share, 64 connections": "values at most 1.5",
-}
+# These may at most double from the fewest cores to the most.
+FLAT_FIGURES = (
+    "WAL syncs per write",
+    "disk bytes per write",
+    "files per group",
+    "instructions per value",
+    "instructions per short query",
+)
+# These depend on the machine's other load.
+TIMED_FIGURES = ("CPU", "context switches")
+TITLES = {"quiet": "One node", "cluster": "Three nodes", "instructions": "One node", "bulk": "Bulk load"}
 
 Figures = dict[str, float]
 
@@ -74,6 +77,7 @@ def running(
                     node.launcher.append(f"--callgrind-out-file={node.directory}/profile")
                 nodes.append(node)
                 node.start()
+            wait_until("all nodes are voters", lambda: count == 1 or nodes[0].metric("meta_voters") == count, 0.2)
             yield nodes
         finally:
             for node in nodes:
@@ -91,7 +95,10 @@ class QuietDatabase:
         self.node.query(f"CREATE DATABASE benchmark WITH REPLICATION {len(nodes)}")
         # The start of the day, so that no write crosses into another group.
         self.start = int(time.time()) // 86_400 * 86_400
-        self.write(age=GROUP_SECONDS)
+        # These create the groups, and retry while a new cluster is busy.
+        for age in (GROUP_SECONDS, 0):
+            self.node.write(self.lines(age))
+            self.sent += 1
         for request in (self.write, self.query, self.list_schema):
             repeat(request, 2 * CONNECTIONS)
         wait_until("the cluster is fully replicated", lambda: is_fully_replicated(self.node))
@@ -105,11 +112,13 @@ class QuietDatabase:
         if response.status != 204 and b'"values"' not in text:
             sys.exit(f"{path} failed with status {response.status}: {text[:500]!r}")
 
-    def write(self, age: int = 0) -> None:
-        """Writes about 7 kB."""
+    def lines(self, age: int = 0) -> list[str]:
+        """Returns about 7 kB."""
         fields = ",".join(f"f{field}={self.values.uniform(10, 99):.3f}" for field in range(FIELDS))
-        lines = (f"cpu,host=h{host} {fields} {self.start + self.sent - age}\n" for host in range(HOSTS))
-        self.post("/write?db=benchmark&precision=s&consistency=all", "".join(lines))
+        return [f"cpu,host=h{host} {fields} {self.start + self.sent - age}" for host in range(HOSTS)]
+
+    def write(self) -> None:
+        self.post("/write?db=benchmark&precision=s&consistency=all", "\n".join(self.lines()))
 
     def query(self, statement: str = SHORT_QUERY) -> None:
         text = statement.format(start=self.start, end=self.start + 3600)
@@ -173,7 +182,6 @@ def quiet(options: argparse.Namespace, cores: int, count: int = 1) -> Figures:
             figures.update({f"{name} per {unit}": value / times for name, value in total.items()})
 
         time.sleep(SETTLE_SECONDS)
-        measure("idle second", lambda: time.sleep(1), IDLE_SECONDS)
         measure("write", database.write, REQUESTS)
         measure("short query", database.query, REQUESTS)
         measure("schema statement", database.list_schema, REQUESTS)
@@ -192,6 +200,17 @@ def quiet(options: argparse.Namespace, cores: int, count: int = 1) -> Figures:
 
 def cluster(options: argparse.Namespace, cores: int) -> Figures:
     return quiet(options, cores, 3)
+
+
+def idle(options: argparse.Namespace) -> None:
+    cores = max(options.cores)
+    for count, title in ((1, "one node"), (3, "three nodes")):
+        with running(options, cores, {}, count) as nodes:
+            QuietDatabase(nodes)
+            time.sleep(SETTLE_SECONDS)
+            total = cost(nodes, lambda: time.sleep(IDLE_SECONDS))
+            name, seconds = f"Idle, {title} of {cores} cores", IDLE_SECONDS * count
+            report("scaling", f"{name}: percent of one CPU per node", f"{total['CPU µs'] / 1e4 / seconds:.2f}")
 
 
 def instructions(options: argparse.Namespace, cores: int) -> Figures:
@@ -233,7 +252,7 @@ def bulk(options: argparse.Namespace, cores: int) -> Figures:
         with running(options, cores, {}) as [node]:
             result, load = ingest(options, node, 4000, connections, values), f"{connections} connections"
             figures[f"busiest core over an even share, {load}"] = result["busiest_core_over_mean"]
-            figures[f"CPU s per million values, {load}"] = result[CPU_RESULT]
+            figures[f"CPU µs per value, {load}"] = result[CPU_RESULT]
             figures[f"WAL syncs per million values, {load}"] = node.metric("wal_writes_total") * 1e6 / values
     return figures
 
@@ -255,20 +274,23 @@ def narrow(options: argparse.Namespace) -> None:
     for series in (1_000, 10_000, 100_000):
         with running(options, max(options.cores), {"ENGINE_SHARDS_PER_NODE": "1"}) as [node]:
             result = ingest(options, node, series, CONNECTIONS, options.values // 2)
-            name = f"narrow: {series} series in one shard: million values/s, snapshots, refused writes"
-            counts = ", ".join(f"{node.metric(it):.0f}" for it in ("snapshots_total", "server_errors_total"))
-            report("scaling", name, f"{result[RATE_RESULT] / 1e6:.2f}, {counts}")
+            name = f"Surge of {series:,} series on one shard of {node.cores} cores"
+            report("scaling", f"{name} | Million values/s", f"{result[RATE_RESULT] / 1e6:.2f}")
+            report("scaling", f"{name} | Snapshots", node.metric("snapshots_total"))
+            report("scaling", f"{name} | Refused writes", node.metric("server_errors_total"))
 
 
-def report_by_cores(section: str, cores: list[int], results: list[Figures]) -> None:
-    """Prints each figure that is not always zero, with its ratios to that of the fewest cores."""
-    for name, first in results[0].items():
+def report_by_cores(options: argparse.Namespace, title: str, results: list[Figures]) -> None:
+    """Prints each figure that is not always zero, and the ratio of its last value to its first."""
+    for name in results[0]:
         values = [result[name] for result in results]
-        text = ", ".join(f"{value:.0f}" if value >= 100 else f"{value:.3g}" for value in values)
-        if first > 0 and len(values) > 1:
-            text += "; ratios " + ", ".join(f"{value / first:.2f}" for value in values[1:])
-        if any(values) or name in GOALS:
-            report("scaling", f"{section}: {name}, {'/'.join(map(str, cores))} cores", text, GOALS.get(name, ""))
+        if not (any(values) or name in FLAT_FIGURES) or (options.counts_only and name.startswith(TIMED_FIGURES)):
+            continue
+        for cores, value in zip(options.cores, values, strict=True):
+            goal = "at most 1.5" if name.startswith("busiest core") else ""
+            report("scaling", f"{title}: {name} | {cores} cores", f"{value:.3f}", goal)
+        if name in FLAT_FIGURES and values[0] > 0:
+            report("scaling", f"{title}: {name} | Ratio", f"{values[-1] / values[0]:.2f}", "at most 2")
 
 
 def main() -> None:
@@ -278,12 +300,13 @@ def main() -> None:
         "instructions": instructions,
         "bulk": bulk,
     }
-    sections = [*by_cores, "narrow"]
+    sections = [*by_cores, "idle", "narrow"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tidemarkd", type=Path, help="the server binary")
     parser.add_argument("bench", type=Path, help="the tidemark-bench binary")
     parser.add_argument("--baseline", type=Path, help="the server binary of an earlier release")
     parser.add_argument("--sections", nargs="+", choices=sections, default=sections)
+    parser.add_argument("--counts-only", action="store_true", help="omit times from the tables by cores")
     parser.add_argument("--cores", nargs="+", type=int, default=[2, 16, 64])
     parser.add_argument("--core-mib", type=int, default=512, help="the memory budget of each core")
     parser.add_argument("--values", type=int, default=20_000_000, help="the size of the largest load")
@@ -293,9 +316,11 @@ def main() -> None:
     options = parser.parse_args()
     for section, measure in by_cores.items():
         if section in options.sections:
-            report_by_cores(section, options.cores, [measure(options, cores) for cores in options.cores])
+            report_by_cores(options, TITLES[section], [measure(options, cores) for cores in options.cores])
     if "bulk" in options.sections and options.baseline:
         compare_with_baseline(options)
+    if "idle" in options.sections:
+        idle(options)
     if "narrow" in options.sections:
         narrow(options)
 

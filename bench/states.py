@@ -1,12 +1,11 @@
-"""Prints the results of the workloads that model a production server, as Markdown."""
+"""Formats the results of the workloads that model a production server, as Markdown."""
 
-import argparse
 from collections import defaultdict
 from pathlib import Path
 from statistics import geometric_mean, median
 
-from goals import BENCH, INTRO, SYSTEMS, Timings, cell, ratios, read_timings
-from table import head, machine, row
+from goals import SYSTEMS, Timings, ratios, read_timings, speedup_rows
+from table import cell, head, row
 
 LIVE_MEAN_RATIO, LAST_POINT_RATIO, SCHEMA_RATIO = 1.2, 0.3, 2
 COLD_READS, COLD_BYTES_RATIO = 500, 1.2
@@ -32,8 +31,7 @@ def live_tables(timings: Timings) -> str:
         result = cell(mean, mean > LIVE_MEAN_RATIO)
         text += row("Time relative to DuckDB, geometric mean", LIVE_MEAN_RATIO, result)
         text += row("Queries slower than DuckDB", "", f"{sum(it > 1 for it in relative)} of {len(relative)}")
-    if speedups := ratios(timings, "influxd", "tidemark").values():
-        text += row("Speedup over influxd, geometric mean", "", cell(geometric_mean(speedups)))
+    text += speedup_rows(timings)
     return f"{text}\n{query_table(timings, 'duckdb', {})}"
 
 
@@ -63,8 +61,8 @@ def read_figures(path: Path) -> dict[str, float]:
     return {name: median(values) for name, values in samples.items()}
 
 
-def report(directory: Path) -> str:
-    text = INTRO.format("States of a production server") + f"\n{machine()}\n"
+def states_report(directory: Path) -> str:
+    text = ""
     for name, title, tables in [
         ("live", "Live data", live_tables),
         ("jittered", "Live data with jittered timestamps", live_tables),
@@ -80,18 +78,3 @@ def report(directory: Path) -> str:
         text += "\n## One-line requests\n\n" + head("Server", "CPU µs per request")
         text += "".join(row(SYSTEMS[name], cell(figures[f"request-{name}"])) for name in servers)
     return text
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="the results that bench/compare collected")
-    parser.add_argument("--publish", action="store_true", help="also update the report in bench/results")
-    options = parser.parse_args()
-    text = report(options.directory)
-    print(text)
-    if options.publish:
-        (BENCH / "results/states.md").write_text(text, "utf-8")
-
-
-if __name__ == "__main__":
-    main()

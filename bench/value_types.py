@@ -7,14 +7,14 @@ import argparse
 import http.client
 import itertools
 import json
-import os
 import random
 import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from harness import START_SECONDS
+from harness import START_SECONDS, cpu_seconds
+from settle import SHORT_QUIET_SECONDS, settle
 
 HOSTS, LINES_PER_REQUEST, INTERVAL_SECONDS = 100, 10_000, 10
 TAGS = (
@@ -81,11 +81,6 @@ def lines(data: str, steps: int) -> Iterator[str]:
             yield f"system,hostname=host_{host},{TAGS} {template % next(values)} {timestamp}\n"
 
 
-def cpu_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
-
-
 def post(connection: http.client.HTTPConnection, path: str, body: bytes = b"") -> bytes:
     """Sends a request, and retries while the server responds with 503."""
     while True:
@@ -105,7 +100,7 @@ def main() -> None:
     parser.add_argument("--address", required=True, help="host and port of the server's HTTP API")
     parser.add_argument("--pid", type=int, required=True, help="the server's process")
     parser.add_argument("--values", type=int, required=True)
-    parser.add_argument("--settle", type=int, required=True, help="seconds to wait after the last write")
+    parser.add_argument("--data-dir", type=Path, required=True, help="holds all of the server's files")
     options = parser.parse_args()
     values_per_step = HOSTS * len(DATA_SETS[options.data])
     steps = max(options.values // values_per_step, 1)
@@ -118,7 +113,7 @@ def main() -> None:
         post(connection, "/write?db=benchmark", body)
     # The next request reconnects, because the server may close an idle connection.
     connection.close()
-    time.sleep(options.settle)
+    settle([options.pid], options.data_dir, SHORT_QUIET_SECONDS)
     seconds = cpu_seconds(options.pid) - before
     counts = json.loads(post(connection, "/query?db=benchmark&q=SELECT+count(*)+FROM+system"))
     stored = sum(counts["results"][0]["series"][0]["values"][0][1:])

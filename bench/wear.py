@@ -4,7 +4,7 @@
 Every case (series per request, seconds between requests) gets a fresh server of each kind, and all of them run at
 the same time. The figure is the growth of `write_bytes` in /proc/PID/io over whole intervals, scaled to a day.
 Tidemark is measured in its second shard group, whose width follows the load of the first.
-Prints one line per case in the format of bench/measure.
+Prints the results in the format of bench/measure.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import GROUP_SECONDS
+from harness import GROUP_SECONDS, report_ratio
 
 SERIES = (1, 200)
 INTERVALS_S = (1, 10, 20, 300)
@@ -122,7 +122,7 @@ def bytes_per_day(server: Server, series: int, interval_s: int, duration_s: int)
 
     send()
     time.sleep(WARM_UP_S)
-    requests = max(1, duration_s // interval_s)
+    requests = duration_s // interval_s
     before, start = server.written_bytes(), time.monotonic()
     for number in range(1, requests + 1):
         send()
@@ -147,7 +147,7 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=28200, help="the first of 32 ports on 127.0.0.1")
     options = parser.parse_args()
 
-    cases = [(series, interval_s) for series in SERIES for interval_s in INTERVALS_S]
+    cases = [(series, interval_s) for series in SERIES for interval_s in INTERVALS_S if interval_s <= options.seconds]
     runs = [(binary, *case) for case in cases for binary in (options.tidemarkd, "influxd")]
     # The servers stop first, so that after an error the senders end too.
     with ThreadPoolExecutor(len(runs)) as senders, ExitStack() as stack:
@@ -165,9 +165,8 @@ def main() -> None:
         results = [future.result() for future in futures]
 
     for (series, interval_s), ours, theirs in zip(cases, results[::2], results[1::2], strict=True):
-        name = f"{series} series every {interval_s} s, MB a day: Tidemark, influxd, ratio"
-        figures = f"{ours / 1e6:.1f}, {theirs / 1e6:.1f}, {ours / theirs:.2f}"
-        print(f"wear\t{name}\t{figures}\tgoal: ratio at most {RATIO_MAX}")
+        name = f"{series} series every {interval_s} s versus influxd, MB per day"
+        report_ratio("wear", name, ours / 1e6, theirs / 1e6, f"at most {RATIO_MAX}")
 
 
 if __name__ == "__main__":
