@@ -124,12 +124,13 @@ def main() -> None:
         if any("cpu_float" in query["sql"] for query in queries):
             load(database, options, "cpu-float")
         database.execute("CHECKPOINT")
+        # This also warms DuckDB up, as the checked round does Tidemark.
+        different = sum(count_differences(database, it, options.check) for it in queries if options.check)
         # The first fetch imports PyArrow.
         median_ms(database, "SELECT 1")
         for _ in range(options.rounds):
             times = {query["name"]: median_ms(database, query["sql"]) for query in queries}
             print(json.dumps([{"server": "duckdb", "query": it, "p50_ms": ms} for it, ms in times.items()]))
-        different = sum(count_differences(database, it, options.check) for it in queries if options.check)
     print(f"{len(queries) * len(options.check)} responses, {different} differ from DuckDB", file=sys.stderr)
     sys.exit(1 if different else 0)
 

@@ -2,7 +2,6 @@
 
 import argparse
 import re
-import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import Callable
@@ -19,14 +18,24 @@ TITLES = {
     "functions": "Every function and clause",
     "states": "States of a production server",
     "types": "Ingest by value type",
-    "measure": "Recovery, clusters, backups and disk wear",
+    "measure": "Latency, recovery, clusters, backups and disk wear",
     "codecs": "Codecs",
 }
 PARTS = {
+    "mixed": "Concurrent writes and queries",
+    "hostile": "Pathological queries",
+    "latency": "Compactions",
+    "console": "Open consoles",
+    "memory": "A server in 512 MiB",
+    "disk": "Disk space",
     "start": "Restart",
     "failover": "Failover",
     "cluster": "Three nodes",
+    "rebuild": "Rebuilding a node",
     "backup": "Backup and restore",
+    "movein": "Import from InfluxDB",
+    "platforms": "Without io_uring or AVX2",
+    "calendar": "Calendar windows",
     "extensions": "SELECT extensions",
     "scaling": "Many cores",
     "wear": "Disk wear",
@@ -43,6 +52,12 @@ def grid(title: str, rows: Cells) -> str:
     return "\n" + head(title, *columns) + "".join(lines)
 
 
+def is_miss(value: float, limit: str) -> bool:
+    if limit.startswith("at least "):
+        return value < float(limit.removeprefix("at least "))
+    return value > float(limit or "inf")
+
+
 def part_tables(results: list[list[str]]) -> str:
     """Formats the lines of one part of bench/measure. Rows whose first columns match share a table."""
     rows: Cells = defaultdict(dict)
@@ -50,7 +65,7 @@ def part_tables(results: list[list[str]]) -> str:
     for _, label, value, goal in results:
         name, _, column = label.partition(" | ")
         limit = goal.removeprefix("goal: ").removeprefix("at most ")
-        rows[name][column or "Result"] = cell(float(value), float(value) > float(limit or "inf"))
+        rows[name][column or "Result"] = cell(float(value), is_miss(float(value), limit))
         if limit and limit not in goals[name]:
             goals[name].append(limit)
     tables: dict[tuple[str, ...], Cells] = defaultdict(dict)
@@ -61,9 +76,10 @@ def part_tables(results: list[list[str]]) -> str:
 
 def measure_report(path: Path) -> str:
     results = [line.split("\t") for line in path.read_text("utf-8").splitlines()]
-    text = "\nA goal is an upper limit for the row's ratios, or for its results if it has no ratio.\n"
-    for part in dict.fromkeys(result[0] for result in results):
-        text += f"\n## {PARTS[part]}\n{part_tables([it for it in results if it[0] == part])}"
+    text = "\nA goal applies to the row's ratios, or to its results if it has none. A bare number is a maximum.\n"
+    for part, title in PARTS.items():
+        if lines := [it for it in results if it[0] == part]:
+            text += f"\n## {title}\n{part_tables(lines)}"
     return text
 
 
@@ -109,8 +125,6 @@ def main() -> None:
     if not options.publish:
         print("".join(bodies.values()))
         return
-    if missing := [name for name, body in bodies.items() if not body]:
-        sys.exit(f"{options.directory} has no results for: {', '.join(missing)}")
     run = textwrap.fill(options.publish, 110, break_on_hyphens=False)
     for name, body in bodies.items():
         (RESULTS / f"{name}.md").write_text(f"# {TITLES[name]}\n\n{INTRO}\n\n{run}\n{body}", "utf-8")

@@ -22,7 +22,7 @@ from statistics import geometric_mean, median
 
 from harness import START_SECONDS, Node, report, wait_until_settled
 
-GOAL = "1.3"
+GOAL = "at most 1.3"
 LINES_PER_REQUEST = 5000
 QUERY_STEPS = 8640
 DEFAULT = {"TIDEMARK_ENGINE_IO": "io_uring", "TIDEMARK_ENGINE_PIN_CORES": "always"}
@@ -90,8 +90,9 @@ def report_ratios(name: str, samples: Samples) -> dict[str, float]:
         variant: median(a / b for a, b in zip(samples[variant], samples["default"], strict=True))
         for variant in list(VARIANTS)[1:]
     }
-    text = ", ".join(f"{variant} {ratio:.2f}" for variant, ratio in ratios.items())
-    report("platforms", f"{name} (default: {median(samples['default']):.2f})", text, GOAL)
+    report("platforms", f"{name} | Default", f"{median(samples['default']):.3f}")
+    for variant, ratio in ratios.items():
+        report("platforms", f"{name} | Ratio with {variant}", f"{ratio:.2f}", GOAL)
     return ratios
 
 
@@ -105,8 +106,8 @@ def ingest(options: argparse.Namespace) -> None:
         "decimals": lambda: float_lines(2),
         "17-digit floats": lambda: float_lines(15),
     }
-    for name, generate in data_sets.items():
-        bodies = ["\n".join(batch).encode() for batch in batches(generate())]
+    for name in options.data_sets or data_sets:
+        bodies = ["\n".join(batch).encode() for batch in batches(data_sets[name]())]
         samples: Samples = defaultdict(list)
         for variant in list(VARIANTS) * options.rounds:
             before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
@@ -115,7 +116,7 @@ def ingest(options: argparse.Namespace) -> None:
                 if node.process.wait():
                     sys.exit("the server failed to shut down")
             samples[variant].append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before)
-        report_ratios(f"ingest of {name}, CPU seconds", samples)
+        report_ratios(f"Ingest of {name}, CPU seconds", samples)
 
 
 def queries(options: argparse.Namespace) -> None:
@@ -130,12 +131,12 @@ def queries(options: argparse.Namespace) -> None:
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
         for variant in list(VARIANTS) * options.rounds:
             arguments = f"query --json --steps {QUERY_STEPS} --address 127.0.0.1:{nodes[variant].port}"
-            for result in json.loads(run_bench(options, arguments)[-1]):
+            for result in json.loads(run_bench(options, f"{arguments} --budget-ms 200")[-1]):
                 samples[result["query"]][variant].append(result["p50_ms"])
-    ratios = [report_ratios(f"{name}, p50 ms", values) for name, values in samples.items()]
+    ratios = [report_ratios(f"`{name}`, median ms", values) for name, values in samples.items()]
     for variant in ratios[0]:
         mean = geometric_mean(it[variant] for it in ratios)
-        report("platforms", f"geometric mean of the queries, {variant}", f"{mean:.2f}", GOAL)
+        report("platforms", f"Geometric mean of the queries | Ratio with {variant}", f"{mean:.2f}", GOAL)
 
 
 def main() -> None:
@@ -144,6 +145,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path, help="where to create the servers' directories")
     parser.add_argument("--port", type=int, required=True, help="the first of 30 loopback ports")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--data-sets", nargs="+", help="measure the ingest of only these, such as cpu-only")
     options = parser.parse_args()
     # Exit through the `finally` blocks, which stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

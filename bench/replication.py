@@ -31,6 +31,7 @@ from harness import (
     log,
     read_strings,
     report,
+    report_ratio,
     wait_until,
     wait_until_idle,
     wait_until_settled,
@@ -203,12 +204,8 @@ def rebuild(options: argparse.Namespace) -> None:
                 peer.start()
             log(f"backup {backups[-1]:.2f} s, rebuild {rebuilds[-1]:.2f} s")
         backup, rebuilt = statistics.median(backups), statistics.median(rebuilds)
-        report("rebuild", "MB of TSM files on the rebuilt node", round(lost.metric("tsm_bytes") / 1e6))
-        report("rebuild", "values verified after each rebuild", found[0], str(expected[0]))
-        report(
-            "rebuild", f"seconds, median of {REBUILD_ROUNDS}: backup, rebuild", f"{backup:.2f}, {rebuilt:.2f}"
-        )
-        report("rebuild", "speed ratio, rebuild to backup", f"{backup / rebuilt:.2f}", "at least 0.5")
+        name = f"Rebuild of {lost.metric('tsm_bytes') / 1e6:.0f} MB versus a backup, s"
+        report_ratio("rebuild", name, rebuilt, backup, "at most 2")
 
 
 def main() -> None:

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from harness import GROUP_SECONDS, Node, is_fully_replicated, report, wait_until
+from harness import GROUP_SECONDS, Node, is_fully_replicated, log, report, wait_until
 
 HOSTS = 100
 FIELDS = 5
@@ -106,11 +106,18 @@ class QuietDatabase:
     def post(self, path: str, body: str) -> None:
         self.sent += 1
         connection = self.connections[self.sent % CONNECTIONS]
-        connection.request("POST", path, body.encode())
-        response = connection.getresponse()
-        text = response.read()
-        if response.status != 204 and b'"values"' not in text:
-            sys.exit(f"{path} failed with status {response.status}: {text[:500]!r}")
+
+        def is_served() -> bool:
+            connection.request("POST", path, body.encode())
+            response = connection.getresponse()
+            text = response.read()
+            if response.status == 503:
+                log(f"retrying a request: {text[:200]!r}")
+            elif response.status != 204 and b'"values"' not in text:
+                sys.exit(f"{path} failed with status {response.status}: {text[:500]!r}")
+            return response.status != 503
+
+        wait_until("a request succeeds", is_served, 0.1)
 
     def lines(self, age: int = 0) -> list[str]:
         """Returns about 7 kB."""

@@ -26,6 +26,8 @@ SHORT_QUIET_SECONDS = 4
 # VictoriaMetrics merges its index once more, 30 s after the previous merge.
 VICTORIA_SECONDS_MIN = 35
 IDLE_CPU_SHARE = 0.1
+# The timers of many shards can use more CPU than that, so files that keep their size for this long suffice.
+UNCHANGED_SECONDS_MAX = 30
 # The measurement and a field of each kind of workload, if they are not those of TSBS.
 COUNTED = {"cardinality": ("state", "value"), "home": ("switch.entity_0", "value")}
 
@@ -43,13 +45,15 @@ def disk_bytes(directory: Path) -> int:
 
 def settle(pids: list[int], directory: Path, quiet_seconds: int) -> None:
     """Waits until the files have kept their size, and the servers have been idle, for `quiet_seconds`."""
-    sizes: deque[int] = deque(maxlen=quiet_seconds + 1)
+    sizes: list[int] = []
     cpu: deque[float] = deque(maxlen=quiet_seconds + 1)
 
     def is_idle() -> bool:
         sizes.append(disk_bytes(directory))
         cpu.append(sum(map(cpu_seconds, pids)))
-        return sizes.count(sizes[0]) > quiet_seconds and cpu[-1] - cpu[0] < IDLE_CPU_SHARE * quiet_seconds
+        is_quiet = cpu[-1] - cpu[0] < IDLE_CPU_SHARE * quiet_seconds
+        samples = 1 + (quiet_seconds if is_quiet else UNCHANGED_SECONDS_MAX)
+        return sizes[-samples:].count(sizes[-1]) == samples
 
     wait_until("background work has ended", is_idle)
 

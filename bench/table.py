@@ -84,8 +84,16 @@ def query_row(query: str, results: dict[str, Result]) -> str:
 def tsbs_report(path: Path) -> str:
     loads, queries = read(path)
     text = "\n## Ingest\n\n" + head("Workload", "Server", *COLUMNS.values())
+    seen: set[tuple[str, str]] = set()
     for load in loads:
-        text += row(workload_title(load["load"]), SERVERS[load["server"]], *(cell(load[it]) for it in COLUMNS))
+        title, server = workload_title(load["load"]), SERVERS[load["server"]]
+        cells = {it: cell(load[it]) for it in COLUMNS}
+        if (title, server) in seen:
+            # The files hold both loads.
+            cells["disk_bytes_per_value"] = cell(load["disk_bytes_per_value"] / 2)
+            title = "The same series again"
+        seen.add((title, server))
+        text += row(title, server, *cells.values())
     speedups = ("Speedup over VictoriaMetrics (goal: 1)", "Speedup over influxd", "Goal")
     for workload, by_query in queries.items():
         text += f"\n## Queries on {workload_title(workload)}\n\n{QUERY_INTRO}\n"

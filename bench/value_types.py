@@ -7,6 +7,7 @@ import argparse
 import http.client
 import itertools
 import json
+import os
 import random
 import sys
 import time
@@ -101,11 +102,16 @@ def main() -> None:
     parser.add_argument("--pid", type=int, required=True, help="the server's process")
     parser.add_argument("--values", type=int, required=True)
     parser.add_argument("--data-dir", type=Path, required=True, help="holds all of the server's files")
+    parser.add_argument("--lines", type=Path, required=True, help="a file that caches the generated data")
     options = parser.parse_args()
     values_per_step = HOSTS * len(DATA_SETS[options.data])
     steps = max(options.values // values_per_step, 1)
-    source = lines(options.data, steps)
-    bodies = list(iter(lambda: "".join(itertools.islice(source, LINES_PER_REQUEST)).encode(), b""))
+    if not options.lines.exists():
+        options.lines.write_text("".join(lines(options.data, steps)), "utf-8")
+    with options.lines.open("rb") as source:
+        # Keeps the file's writeback out of the measurement.
+        os.fsync(source)
+        bodies = list(iter(lambda: b"".join(itertools.islice(source, LINES_PER_REQUEST)), b""))
     connection = http.client.HTTPConnection(options.address, timeout=120)
     post(connection, "/query?q=CREATE+DATABASE+benchmark")
     before = cpu_seconds(options.pid)
