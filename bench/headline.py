@@ -29,6 +29,7 @@ SUMMARY = {
     "Speedup over influxd, geometric mean": "Speedup over InfluxDB, geometric mean",
     "Time relative to DuckDB, geometric mean": "Time relative to DuckDB, geometric mean",
     "Queries slower than DuckDB": "Queries slower than DuckDB",
+    "Queries slower than influxd": "Queries slower than InfluxDB",
 }
 
 
