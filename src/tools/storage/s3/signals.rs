@@ -23,6 +23,9 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Every write holds it shared. A signal takes it exclusively, and never gives it back.
 static WRITES: RwLock<()> = RwLock::new(());
+/// Writes pass through it, and a signal keeps it. Back-to-back writes could otherwise always get `WRITES`
+/// before the signal's thread wakes.
+static ENTRANCE: Mutex<()> = Mutex::new(());
 static LAST_UNANSWERED_WRITE: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// The keys of the locks that this process may have written.
@@ -30,6 +33,7 @@ pub(super) static LOCKS: Mutex<Vec<(Arc<Client>, String)>> = Mutex::new(Vec::new
 
 /// Runs one attempt of a request that changes the bucket. After a signal, it never returns.
 pub(super) fn guard_write<T>(write: impl FnOnce() -> S3Result<T>) -> S3Result<T> {
+    drop(locked(&ENTRANCE));
     let _running = WRITES.read();
     write().inspect_err(|error| {
         // Bad Gateway and Gateway Timeout.
@@ -62,7 +66,7 @@ fn release_and_exit(signal: c_int) -> ! {
         thread::sleep(RELEASE_TIME_MAX);
         exit(signal)
     });
-    let _blocked = WRITES.write();
+    let _blocked = (locked(&ENTRANCE), WRITES.write());
     if locked(&LAST_UNANSWERED_WRITE).is_none_or(|time| time.elapsed() > REQUEST_TIME_MAX) {
         for (client, key) in locked(&LOCKS).iter() {
             let _ = client.retry(u32::MAX, || client.send_once(&Request::object(Method::DELETE, key)));
