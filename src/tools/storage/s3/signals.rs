@@ -3,7 +3,8 @@
 //! No write may follow the release. New writes are blocked for good, and running ones are awaited. If the
 //! server may still be executing a write, the locks are left to expire.
 
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use std::{io, mem, ptr, thread};
 
@@ -23,9 +24,8 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Every write holds it shared. A signal takes it exclusively, and never gives it back.
 static WRITES: RwLock<()> = RwLock::new(());
-/// Writes pass through it, and a signal keeps it. Back-to-back writes could otherwise always get `WRITES`
-/// before the signal's thread wakes.
-static ENTRANCE: Mutex<()> = Mutex::new(());
+/// Set by the handler itself. Back-to-back writes could otherwise keep `WRITES` from the signal's thread.
+static IS_SIGNALED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 static LAST_UNANSWERED_WRITE: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// The keys of the locks that this process may have written.
@@ -33,7 +33,9 @@ pub(super) static LOCKS: Mutex<Vec<(Arc<Client>, String)>> = Mutex::new(Vec::new
 
 /// Runs one attempt of a request that changes the bucket. After a signal, it never returns.
 pub(super) fn guard_write<T>(write: impl FnOnce() -> S3Result<T>) -> S3Result<T> {
-    drop(locked(&ENTRANCE));
+    while IS_SIGNALED.load(Ordering::SeqCst) {
+        thread::park();
+    }
     let _running = WRITES.read();
     write().inspect_err(|error| {
         // Bad Gateway and Gateway Timeout.
@@ -47,8 +49,10 @@ pub(super) fn guard_write<T>(write: impl FnOnce() -> S3Result<T>) -> S3Result<T>
 pub(super) fn install() -> S3Result<()> {
     static INSTALLED: OnceLock<io::Result<()>> = OnceLock::new();
     let installed = INSTALLED.get_or_init(|| {
-        let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP].into_iter().filter(|it| !is_ignored(*it)))?;
-        thread::Builder::new().spawn(move || signals.forever().next().map(release_and_exit)).map(drop)
+        let handled: Vec<_> = [SIGTERM, SIGINT, SIGHUP].into_iter().filter(|it| !is_ignored(*it)).collect();
+        let mut signals = Signals::new(&handled)?;
+        thread::Builder::new().spawn(move || signals.forever().next().map(release_and_exit))?;
+        handled.iter().try_for_each(|it| signal_hook::flag::register(*it, IS_SIGNALED.clone()).map(drop))
     });
     installed.as_ref().copied().map_err(|error| format!("failed to handle signals: {error}").into())
 }
@@ -66,7 +70,7 @@ fn release_and_exit(signal: c_int) -> ! {
         thread::sleep(RELEASE_TIME_MAX);
         exit(signal)
     });
-    let _blocked = (locked(&ENTRANCE), WRITES.write());
+    let _blocked = WRITES.write();
     if locked(&LAST_UNANSWERED_WRITE).is_none_or(|time| time.elapsed() > REQUEST_TIME_MAX) {
         for (client, key) in locked(&LOCKS).iter() {
             let _ = client.retry(u32::MAX, || client.send_once(&Request::object(Method::DELETE, key)));

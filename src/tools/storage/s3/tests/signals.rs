@@ -68,3 +68,30 @@ fn signal_leaves_the_lock_after_an_unanswered_write() {
     interrupt_writer(&server, 0, &[SIGTERM]);
     assert_eq!(server.count("DELETE"), 0);
 }
+
+#[test]
+fn no_write_starts_after_a_signal() {
+    if let Ok(url) = std::env::var(WRITER_URL) {
+        let storage = S3Storage::with_config(configure("bucket", &[("AWS_ENDPOINT_URL", &url)]).unwrap());
+        // On one CPU and without preemption at wake-up, the writer gets ahead of the signal's thread.
+        // SAFETY: all zeros are a valid set and a valid priority, and the calls only read them.
+        unsafe {
+            let mut cpus: libc::cpu_set_t = std::mem::zeroed();
+            libc::CPU_SET(libc::sched_getcpu().try_into().unwrap(), &mut cpus);
+            libc::sched_setaffinity(0, size_of_val(&cpus), &cpus);
+            libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed());
+        }
+        let _lock = storage.lock(Access::Add).unwrap();
+        storage.put("before", b"value").unwrap();
+        signal_hook::low_level::raise(SIGTERM).unwrap();
+        return storage.put("after", b"value").unwrap();
+    }
+    let server = MockServer::start();
+    let writer = Command::new(std::env::current_exe().unwrap())
+        .arg("no_write_starts_after_a_signal")
+        .env(WRITER_URL, format!("http://{}", server.address))
+        .stdout(Stdio::null())
+        .status();
+    assert_eq!(server.state().objects.keys().collect::<Vec<_>>(), ["before"]);
+    assert_eq!(writer.unwrap().signal(), Some(SIGTERM));
+}
