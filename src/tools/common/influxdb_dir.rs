@@ -105,7 +105,10 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMet
     }
     if !locked_users.is_empty() {
         let names = locked_users.join(", ");
-        outln!("influxd cannot verify the passwords of these users; set new ones once it has them: {names}");
+        outln!(
+            "influxd cannot verify the passwords of these users, so this copy locks them; set new passwords \
+             in any server that loads it: {names}"
+        );
     }
     let databases = meta.databases.iter().map(|database| influxdb::Database {
         name: database.name.clone(),
