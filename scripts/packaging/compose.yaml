@@ -1,6 +1,6 @@
 # A three-node cluster for Docker Compose. Build the image from Containerfile, and then run:
 #     export TIDEMARK_SECRET=$(openssl rand -hex 32) INFLUX_PASSWORD=change-me
-#     docker compose --file scripts/packaging/compose.yaml up --detach
+#     docker compose --file scripts/packaging/compose.yaml up --wait
 # docs/containers.md has the next steps.
 name: tidemark
 
@@ -16,6 +16,9 @@ x-node: &node
     TIDEMARK_HTTP_AUTH_ENABLED: "true"
     INFLUXDB_ADMIN_USER: admin
     INFLUXDB_ADMIN_PASSWORD: "${INFLUX_PASSWORD:?}"
+    # The login of tools that `docker compose exec` runs.
+    INFLUX_USERNAME: admin
+    INFLUX_PASSWORD: "${INFLUX_PASSWORD:?}"
     # The nodes share one machine.
     TIDEMARK_ENGINE_CORES: "1"
     TIDEMARK_ENGINE_MEMORY: "1g"

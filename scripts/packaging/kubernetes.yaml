@@ -114,7 +114,7 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-          # Allows a day for the other nodes to start, for WAL replay, and for tools in maintenance mode.
+          # Allows a day for WAL replay, and for tools in maintenance mode.
           startupProbe:
             httpGet:
               path: /ping
