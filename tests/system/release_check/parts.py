@@ -87,6 +87,7 @@ PARTS = [
     arm64("arm64-units", "unit"),
     # The exhaustive engine tests are too slow under emulation.
     arm64("arm64-engine", "engine -- formats:: portability:: crash:: export:: field_types:: overwrites::"),
+    Part("unstable", Lane.BATCH, "scripts/test-long unstable", None),
     Part("deny", Lane.BATCH, "scripts/test-long deny", None),
     Part("miri", Lane.BATCH, "scripts/test-long miri", None),
 ]
