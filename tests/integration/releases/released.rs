@@ -78,7 +78,7 @@ fn released_data_directories_return_the_same_results() {
         }
         archives += 1;
     }
-    assert!(archives >= 4, "found only {archives} archives");
+    assert!(archives >= 6, "found only {archives} archives");
 }
 
 #[test]

@@ -75,14 +75,16 @@ fn wait_until_recovered(nodes: &[Node; 3]) {
     });
 }
 
-/// Returns the sorted lines of a database in the files of these stopped nodes.
+/// Returns the line protocol of a database in the files of a stopped node.
+fn export(node_dir: &Path, database: &str) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+    use_directories(&mut command, node_dir).args(["inspect", "export", "-db", database]);
+    stdout_of_success(&command.current_dir(node_dir).output().expect("failed to run the command"))
+}
+
+/// Returns the sorted lines of the measurement `m` in the files of these stopped nodes.
 fn stored_lines(node_dirs: &[PathBuf], database: &str) -> Vec<String> {
-    let export = |node_dir: &PathBuf| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
-        use_directories(&mut command, node_dir).args(["inspect", "export", "-db", database]);
-        stdout_of_success(&command.current_dir(node_dir).output().expect("failed to run the command"))
-    };
-    let exports: String = node_dirs.iter().map(export).collect();
+    let exports: String = node_dirs.iter().map(|node_dir| export(node_dir, database)).collect();
     let mut lines: Vec<String> =
         exports.lines().filter(|line| line.starts_with("m,")).map(str::to_owned).collect();
     lines.sort();
@@ -120,8 +122,24 @@ fn released_cluster_applies_its_pending_hints_and_delete() {
 #[test]
 fn released_cluster_applies_its_pending_renames_and_field_drop() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let node_dirs = unpack("b23b4cde", dir.path());
-    recover(&node_dirs, |node| {
+    recover_with_schema_changes(&unpack("b23b4cde", dir.path()));
+}
+
+#[test]
+fn released_cluster_applies_its_pending_delete_by_pattern() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let node_dirs = unpack("992af534", dir.path());
+    assert!(export(&node_dirs[2], "replicated").contains("job_1 "), "node 3 has applied the delete");
+    recover_with_schema_changes(&node_dirs);
+    for node_dir in &node_dirs {
+        let lines = export(node_dir, "replicated");
+        assert!(lines.contains("kept v=1i 10") && !lines.contains("job_"), "{node_dir:?}: {lines}");
+    }
+}
+
+/// Like [`recover`], and checks the renamed databases and their dropped fields.
+fn recover_with_schema_changes(node_dirs: &[PathBuf; 3]) {
+    recover(node_dirs, |node| {
         let check = |statement, expected| node.client().query_until("third", statement, expected);
         check("SHOW DATABASES", r#"[["replicated"],["single"],["third"],["second"]]"#);
         check("SHOW FIELD KEYS", r#"[["late","boolean"],["v","integer"]]"#);

@@ -23,8 +23,12 @@ struct Migration {
 impl Migration {
     /// Unpacks the killed import of b23b4cde, and lets `edit` change its work directory.
     fn new(edit: impl FnOnce(&Path)) -> Self {
+        Self::of_release("b23b4cde", edit)
+    }
+
+    fn of_release(release: &str, edit: impl FnOnce(&Path)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        unpack_released("import/b23b4cde", dir.path());
+        unpack_released(&format!("import/{release}"), dir.path());
         edit(&dir.path().join("tidemark-move-in"));
         let root = dir.path().to_owned();
         Self { node: Node::start_prepared(QUIET, move |command| _ = use_directories(command, &root)), dir }
@@ -77,7 +81,9 @@ fn downgrade(work: &Path) {
 
 #[test]
 fn released_import_resumes_and_finishes() {
-    Migration::new(|_| {}).resume_and_finish("8760h0m0s");
+    for release in ["b23b4cde", "992af534"] {
+        Migration::of_release(release, |_| {}).resume_and_finish("8760h0m0s");
+    }
 }
 
 #[test]

@@ -13,9 +13,11 @@ const SNAPSHOTS: [&[&str]; 3] = [
     &["m,host=a v=20 2", "m,host=c v=5 5", "n b=true,s=\"text\" 4", "n i=\"retyped\" 6"],
 ];
 
-fn released_repository() -> Repository {
+const RELEASES: [&str; 2] = ["b23b4cde", "992af534"];
+
+fn released_repository(release: &str) -> Repository {
     let repository = Repository::new();
-    unpack_released("repository/b23b4cde", &repository.path);
+    unpack_released(&format!("repository/{release}"), &repository.path);
     repository
 }
 
@@ -29,7 +31,13 @@ fn check_snapshot(repository: &Repository, node: &Node, id: &str, other_points: 
 
 #[test]
 fn every_released_snapshot_restores() {
-    let (node, repository) = (Node::start(QUIET), released_repository());
+    for release in RELEASES {
+        restore_each_snapshot(release);
+    }
+}
+
+fn restore_each_snapshot(release: &str) {
+    let (node, repository) = (Node::start(QUIET), released_repository(release));
     repository.run("backup verify").succeeds().prints("3 of 3 snapshots ok");
     repository.restore(&node, "").succeeds();
     let metadata = execute(&node, "SHOW GRANTS FOR u; SHOW CONTINUOUS QUERIES; SHOW RETENTION POLICIES");
@@ -43,7 +51,13 @@ fn every_released_snapshot_restores() {
 
 #[test]
 fn released_repository_is_extended_and_pruned() {
-    let (node, repository) = (node_with(&["m v=7 1"]), released_repository());
+    for release in RELEASES {
+        extend_and_prune(release);
+    }
+}
+
+fn extend_and_prune(release: &str) {
+    let (node, repository) = (node_with(&["m v=7 1"]), released_repository(release));
     let old = repository.ids().pop().expect("no snapshots");
     let new = repository.snapshot(&node, "");
     // The rules keep the last snapshot of each cluster.
