@@ -12,6 +12,7 @@ from system_harness.waiting import retry
 
 from . import goals
 from .cluster import Cluster
+from .levels import NEW_LEVEL, OLD_LEVEL
 from .model import REPLICATION_DELAY
 from .node import Node
 from .report import Report, log
@@ -73,9 +74,8 @@ class Lifecycle:
         retry(partial(self.cluster.command, "status"))
 
     def upgrade(self) -> None:
-        old_level = self.cluster.status()["feature_level"]
         for node in self.cluster.members:
-            if self.cluster.status()["feature_level"] != old_level:
+            if self.cluster.status()["feature_level"] != OLD_LEVEL:
                 self.report.fail("wrong feature level", f"it changed before the upgrade of {node.name}")
             self.cluster.balancer.withdraw(node)
             retry(partial(self.cluster.command, "can-stop", node.rpc_address))
@@ -87,12 +87,12 @@ class Lifecycle:
         self.workload.outage = Outage.NONE
         self.cluster.settle()
         status = self.cluster.status()
-        log(f"feature level {old_level} to {status['feature_level']}")
-        if status["feature_level"] <= old_level:
-            raise RuntimeError("the upgrade did not raise the feature level")
+        log(f"feature level {OLD_LEVEL} to {status['feature_level']}")
+        if status["feature_level"] != NEW_LEVEL:
+            raise RuntimeError(f"the upgrade did not end at feature level {NEW_LEVEL}")
 
     def load_more_history(self) -> None:
-        """Adds shard groups that the new feature level has placed."""
+        """Adds shard groups that the new release has placed."""
         self.workload.load_groups(GROUP_WEIGHTS[1:])
 
     def lower_replication(self) -> None:

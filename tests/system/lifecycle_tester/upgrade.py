@@ -14,14 +14,13 @@ from system_harness.waiting import NotYet, retry
 
 from . import runner
 from .cluster import POLL_INTERVAL, STEP_TIMEOUT, Cluster
+from .levels import NEW_LEVEL, OLD_LEVEL
 from .model import REPLICATION_DELAY
 from .node import Exited, Node
 from .report import Report, log
 from .steps import DWELL, check_replicas
 from .upgrade_client import Client, Database, Tally
 
-# The feature level of the commit that `build_old_binary` in scripts/test-long builds.
-OLD_LEVEL = 4
 # With two replicas, the only new node must scan shards on old nodes, and the only old node on new ones.
 DATABASES = [Database("triple", 3, "quorum"), Database("double", 2, "all"), Database("hinted", 2, "one")]
 # Each election has an even chance of choosing the wanted release.
@@ -146,11 +145,12 @@ class Upgrade:
 
     def _check_new_level(self) -> None:
         levels = [node.feature_level() for node in self._cluster.members]
-        if min(levels) <= OLD_LEVEL:
-            raise NotYet(f"the feature levels are {levels}")
-        log(f"feature level {OLD_LEVEL} to {min(levels)}")
+        if set(levels) != {NEW_LEVEL}:
+            raise NotYet(f"the feature levels are {levels}, not {NEW_LEVEL}")
+        log(f"feature level {OLD_LEVEL} to {NEW_LEVEL}")
 
     def _try_downgrade(self) -> None:
+        """The old release must start exactly if it supports the cluster's feature level."""
         self._report.begin("try a downgrade")
         node = self._cluster.members[0]
         with self._stopped(node):
@@ -158,11 +158,12 @@ class Upgrade:
                 self._cluster.start(node, self._old_binary)
             except Exited as error:
                 log(str(error))
-                # The old release decodes its log before it checks the level.
-                if not any(reason in str(error) for reason in ("feature level", "unknown kind of delete")):
-                    self._report.fail("the old release exited for another reason", str(error))
+                if NEW_LEVEL == OLD_LEVEL or "feature level" not in str(error):
+                    self._report.fail("the old release exited, but not for a newer level", str(error))
             else:
-                raise RuntimeError("the old release started in the upgraded cluster")
+                if NEW_LEVEL != OLD_LEVEL:
+                    raise RuntimeError("the old release started in the upgraded cluster")
+                node.stop()
             self._cluster.start(node)
 
     def _check_final_content(self) -> None:

@@ -105,14 +105,7 @@ class Client:
 
     def delete_measurement(self, node: Node, measurement: str) -> None:
         """Deletes the result of `create_measurement` by regex."""
-        span = self._groups[0][:1]
-        statement = f"DELETE FROM /^{measurement}$/"
-        if self._cluster.is_upgraded(node):
-            self._delete(node, statement, [measurement], span)
-        else:
-            # Release b23b4cde can miss a measurement that it has not heard of yet.
-            self._models[measurement].record(dict.fromkeys(span), OPTIONAL)
-            node.query(statement, self.database.name)
+        self._delete(node, f"DELETE FROM /^{measurement}$/", [measurement], self._groups[0][:1])
 
     def check_content(self, node: Node) -> None:
         """Compares all points with the models."""
