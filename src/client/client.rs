@@ -43,7 +43,7 @@ impl Client {
     /// Creates a client for the server at `url`, such as `http://127.0.0.1:8086`, without connecting to it.
     ///
     /// For `https`, the client trusts the certificates in the file named by `SSL_CERT_FILE`, or else the
-    /// system's CA bundle.
+    /// system's CA bundle, and those in the directories of `SSL_CERT_DIR`.
     pub fn new(url: &str) -> Self {
         Self::with_urls(vec![base_url(url, "http")])
     }

@@ -4,6 +4,7 @@
 //! validity period and list the server's name.
 
 mod connector;
+mod stores;
 
 use std::sync::Arc;
 
@@ -18,6 +19,8 @@ use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
     SignatureScheme, WantsVerifier,
 };
+
+use crate::stores::Stores;
 
 /// The servers that a client accepts.
 #[derive(Debug)]
@@ -42,9 +45,15 @@ impl Trust {
         Self::only(CertificateDer::pem_slice_iter(pem).flatten().collect())
     }
 
-    /// Reads the certificates in `SSL_CERT_FILE` and `SSL_CERT_DIR`, or the system's if neither is set.
+    /// Trusts the certificates in `SSL_CERT_FILE`, or the system's if it has none, and those in
+    /// `SSL_CERT_DIR`.
     pub fn system() -> Self {
-        Self::only(rustls_native_certs::load_native_certs().certs)
+        Self::only(Stores::read().prefer_file())
+    }
+
+    /// Trusts the system's certificates, and those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+    pub fn system_and_named() -> Self {
+        Self::only(Stores::read().all())
     }
 
     /// Trusts no server. A client of plain HTTP uses this to avoid reading certificates.

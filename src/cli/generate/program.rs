@@ -53,10 +53,8 @@ const CERTIFICATES: (&str, &str) = (
     "PEM file of CA certificates for verifying an HTTPS server. Default: the system's bundle.",
 );
 
-const CERTIFICATE_DIRS: (&str, &str) = (
-    "SSL_CERT_DIR",
-    "Directories of such files, separated by colons. They also replace the system's bundle.",
-);
+const CERTIFICATE_DIRS: (&str, &str) =
+    ("SSL_CERT_DIR", "Directories of such files, separated by colons. Their certificates are trusted too.");
 
 pub(crate) fn server() -> Program {
     Program {

@@ -73,15 +73,7 @@ impl TlsPolicy {
             return Ok(Trust::insecure().configure(builder));
         }
         if ca_certs.is_empty() {
-            let trust = Trust::system();
-            if trust.is_empty()
-                && ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|it| std::env::var_os(it).is_some())
-            {
-                tracing::warn!(
-                    "SSL_CERT_FILE and SSL_CERT_DIR name no certificate; HTTPS subscriptions will fail"
-                );
-            }
-            return Ok(trust.configure(builder));
+            return Ok(Trust::system_and_named().configure(builder));
         }
         let with_key = |message: String| format!("subscriber.ca-certs {message}");
         let trust = Trust::only(pem::certificates(Path::new(ca_certs)).map_err(with_key)?);
