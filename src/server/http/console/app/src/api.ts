@@ -245,7 +245,7 @@ export type Parsed = {
 }
 
 /** Parses a query on the server without executing it. Throws the parse error if the query is invalid. */
-export async function parseQuery(q: string, params: object, signal: AbortSignal): Promise<Parsed> {
+export async function parseQuery(q: string, params: object, signal?: AbortSignal): Promise<Parsed> {
   const parsed = await fetchJson<Parsed>('parse', { method: 'POST', body: queryBody(q, { params }), signal })
   // During an upgrade, a load balancer may send the request to an older node.
   return parsed.deletion ? parsed : { ...parsed, dateParts: [], deletion: { refusal: 'upgrade all nodes' } }

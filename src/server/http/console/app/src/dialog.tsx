@@ -1,5 +1,6 @@
 // The confirmation dialog for changes. It shows the statement, which also helps users learn InfluxQL.
 import { signal } from '@preact/signals'
+import type { ComponentChildren } from 'preact'
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { query } from './api'
 import { loadDatabases, showToast } from './session'
@@ -12,14 +13,21 @@ type Confirmation = {
   name?: string
   /** A consequence that the statement does not show. */
   note?: string
+  /** Content for a change that one statement does not describe. */
+  details?: ComponentChildren
+  /** The label of the button that confirms. */
+  action?: string
   resolve(isConfirmed: boolean): void
 }
 
 const pending = signal<Confirmation | null>(null)
 
 /** Shows the dialog and resolves to whether the user confirmed. */
-export const askConfirmation = (title: string, statement: string, more?: { name?: string; note?: string }) =>
-  new Promise<boolean>(resolve => (pending.value = { title, statement, ...more, resolve }))
+export const askConfirmation = (
+  title: string,
+  statement: string,
+  more?: Pick<Confirmation, 'name' | 'note' | 'details' | 'action'>,
+) => new Promise<boolean>(resolve => (pending.value = { title, statement, ...more, resolve }))
 
 /** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
 export async function confirmAndRun(
@@ -65,7 +73,8 @@ export function ConfirmDialog() {
       >
         <h2 id="confirm-title">{confirmation.title}</h2>
         {confirmation.note && <p class="notice">{confirmation.note}</p>}
-        <pre tabIndex={0}>{confirmation.statement}</pre>
+        {confirmation.statement && <pre tabIndex={0}>{confirmation.statement}</pre>}
+        {confirmation.details}
         {confirmation.name && (
           <label class="field">
             Type <b>{confirmation.name}</b> to confirm
@@ -82,7 +91,7 @@ export function ConfirmDialog() {
             Cancel
           </button>
           <button class="main" disabled={!isReady}>
-            Confirm
+            {confirmation.action ?? 'Confirm'}
           </button>
         </div>
       </form>

@@ -1,10 +1,8 @@
 // Browser tests for the pages other than Explore, and for privileges, restarts, proxies and clusters.
 import assert from 'node:assert/strict'
-import { readFileSync, writeFileSync } from 'node:fs'
+import { readFileSync } from 'node:fs'
 import http from 'node:http'
-import path from 'node:path'
 import { after, before, test } from 'node:test'
-import { gzipSync } from 'node:zlib'
 import {
   accessibilityProblems,
   closeBrowser,
@@ -222,20 +220,9 @@ test(
 )
 
 test(
-  'a gzipped export is imported and invalid lines are reported',
+  'invalid lines are reported while typing',
   withPage(async () => {
     await page.goto(server.url + 'ui/#write?db=telegraf')
-    const file = path.join(server.dir, 'export.gz')
-    writeFileSync(
-      file,
-      gzipSync(
-        '# DDL\nCREATE DATABASE imported\n# DML\n# CONTEXT-DATABASE:imported\nm v=1 1\nm v=x 2\nm v=3 3\n',
-      ),
-    )
-    await page.locator('input[type=file]').setInputFiles(file)
-    await confirm()
-    await page.getByText('1 × invalid boolean').waitFor()
-    assert.match(JSON.stringify(await server.query('SELECT count(v) FROM m', { db: 'imported' })), /,2\]/)
     await page.getByLabel('Points in line protocol').fill('m v=1\nm v')
     await page.getByText('Line 2: field "v" needs a key and a value').waitFor()
   }),

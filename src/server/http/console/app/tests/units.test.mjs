@@ -3,8 +3,8 @@ import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { load } from './load.mjs'
 
-const [address, api, format, lineProtocol, imports, timeRange] = await Promise.all(
-  ['address', 'api', 'format', 'line-protocol', 'import', 'time-range'].map(load),
+const [address, api, format, lineProtocol, importLines, timeRange] = await Promise.all(
+  ['address', 'api', 'format', 'line-protocol', 'import/lines', 'time-range'].map(load),
 )
 
 test('a route round-trips through the URL and omits defaults', () => {
@@ -126,15 +126,15 @@ test('a line without a timestamp gets the time at which the server received it',
   assert.equal(lineProtocol.withTimestamp('m v=x', 1797915880586, 's'), 'm v=x 1797915880')
 })
 
-test('export directives set the target database and policy', () => {
-  const parser = new imports.ExportParser({ db: 'other', policy: '' })
-  const first = parser.read(
-    '# DDL\nCREATE DATABASE a\n# DML\n# CONTEXT-DATABASE: a\n# CONTEXT-RETENTION-POLICY:week\nm v=1\n# CONTEXT-DATABASE:b\nm v=2',
-  )
-  assert.deepEqual(parser.statements, ['CREATE DATABASE a'])
-  assert.deepEqual(first, [
-    { db: 'a', policy: 'week', lines: 'm v=1' },
-    { db: 'b', policy: '', lines: 'm v=2' },
-  ])
-  assert.deepEqual(parser.read('m v=3'), [{ db: 'b', policy: '', lines: 'm v=3' }])
+test('a string with line breaks is one line wherever a block ends', async () => {
+  const point = `log s="${'a line\n'.repeat(1000)}" 1`
+  const physicalLines = `${point}\n`.repeat(2000).split(/(?<=\n)/)
+  async function* blocks() {
+    for (let at = 0; at < physicalLines.length; at += 997) yield physicalLines.slice(at, at + 997).join('')
+  }
+  const groups = []
+  for await (const group of importLines.readLines(blocks())) groups.push(group)
+  assert.ok(groups.length > 2)
+  assert.equal(groups.flat().length, 2000)
+  assert.ok(groups.flat().every(({ text, number }, at) => text === point && number === 1 + 1001 * at))
 })

@@ -1,27 +1,19 @@
 // The Write page: enter line protocol or import a file. It is also the onboarding page of an empty server.
-import { signal } from '@preact/signals'
 import { useState } from 'preact/hooks'
 import { navigate, route } from '../address'
-import { type ApiError, quoteIdent, query, responseError, send } from '../api'
+import { quoteIdent, query, responseError, send } from '../api'
 import { selectedDatabase } from '../controls'
 import { askConfirmation } from '../dialog'
-import { formatBytes, formatCount } from '../format'
-import { ExportParser, type Target, readChunks } from '../import'
+import { formatCount } from '../format'
+import type { Target } from '../import/steps'
 import { invalidLines } from '../line-protocol'
 import { PolicyPicker } from '../policy-choice'
+import { PrecisionPicker } from '../precision'
 import { chartQuery, describe, clearSchemaCache } from '../schema'
 import { databases, loadDatabases, hasPrivilege, session, showToast } from '../session'
+import { FileImport } from './file-import'
 import { type Draft, Rejects } from './rejects'
 
-const PRECISIONS: [string, string][] = [
-  ['ns', 'nanoseconds'],
-  ['u', 'microseconds'],
-  ['ms', 'milliseconds'],
-  ['s', 'seconds'],
-  ['m', 'minutes'],
-  ['h', 'hours'],
-  ['auto', 'by magnitude'],
-]
 const INVALID_LINES_SHOWN = 20
 
 /** Generates one hour of temperatures for three cities. */
@@ -43,7 +35,7 @@ function sampleData(): string {
 }
 
 async function writeLines(lines: string, { db, policy }: Target, precision: string) {
-  const target = new URLSearchParams({ db, rp: policy, precision })
+  const target = new URLSearchParams({ db, rp: policy, precision, unsigned: 'true' })
   const response = await send('write?' + target, { method: 'POST', body: lines })
   if (!response.ok) throw await responseError(response)
 }
@@ -147,14 +139,7 @@ export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
             <option value={name} />
           ))}
         </datalist>
-        <label class="choice">
-          Precision{' '}
-          <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
-            {PRECISIONS.map(([value, name]) => (
-              <option value={value}>{name}</option>
-            ))}
-          </select>
-        </label>
+        <PrecisionPicker value={precision} onChange={setPrecision} />
       </div>
       <textarea
         rows={10}
@@ -187,7 +172,7 @@ export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
         </button>
       </p>
       {!isOnboarding && <Rejects db={db} onEdit={loadDraft} />}
-      <FileImport db={db} policy={policy} precision={precision} isOnboarding={isOnboarding} />
+      <FileImport db={db} policy={policy} isOnboarding={isOnboarding} />
       <details open={isOnboarding}>
         <summary>Write from curl or Telegraf</summary>
         <pre tabIndex={0}>{clientExamples(db)}</pre>
@@ -206,147 +191,4 @@ function clientExamples(db: string): string {
 [[outputs.influxdb]]
   urls = ["${url}"]
   database = "telegraf"${telegraf}`
-}
-
-type Progress = {
-  name: string
-  bytesRead: number
-  size: number
-  isDone: boolean
-  /** The number of rejected lines for each reason. */
-  rejected: Map<string, number>
-}
-
-// Import state is global because the onboarding page unmounts as soon as a database exists.
-const importProgress = signal<Progress | null>(null)
-const importError = signal('')
-
-function FileImport({
-  db,
-  policy,
-  precision,
-  isOnboarding,
-}: Target & { precision: string; isOnboarding?: boolean }) {
-  const [isDragOver, setDragOver] = useState(false)
-  const [progress, error] = [importProgress.value, importError.value]
-  const setProgress = (progress: Progress | null) => void (importProgress.value = progress)
-
-  /** Shows a problem in a toast. During onboarding, it also opens the Write page, which has the details. */
-  function report(problem: string) {
-    showToast(problem)
-    if (isOnboarding) navigate({ page: 'write' })
-  }
-
-  async function importFile(file: File) {
-    importError.value = ''
-    setProgress(null)
-    const rejected = new Map<string, number>()
-    const parser = new ExportParser({ db, policy })
-    let executedCount = 0
-    try {
-      for await (const { text, bytesRead } of readChunks(file)) {
-        const batches = parser.read(text)
-        const statements = parser.statements.slice(executedCount)
-        if (statements.length) {
-          if (
-            !(await askConfirmation(
-              `Run the statements in ${file.name} before importing?`,
-              statements.join('\n'),
-            ))
-          )
-            return setProgress(null)
-          for (const statement of statements) await query(statement, { skipsQueue: true })
-          await loadDatabases()
-          executedCount = parser.statements.length
-        }
-        for (const { lines, ...target } of batches) {
-          if (!(await ensureDatabase(target.db)))
-            throw new Error(`The import stopped because database ${target.db} does not exist.`)
-          await writeLines(lines, target, precision).catch((error: ApiError) => {
-            if (error.status !== 400) throw error
-            for (const [reason, lines] of countByReason(error.message))
-              rejected.set(reason, (rejected.get(reason) ?? 0) + lines)
-          })
-        }
-        setProgress({ name: file.name, bytesRead, size: file.size, isDone: false, rejected })
-      }
-      setProgress({ name: file.name, bytesRead: file.size, size: file.size, isDone: true, rejected })
-      clearSchemaCache()
-      await loadDatabases()
-      if (rejected.size) report(`${file.name} has rejected lines`)
-      else showToast(`Imported ${file.name}`)
-    } catch (error) {
-      importError.value = (error as Error).message
-      report(`Failed to import ${file.name}`)
-    }
-  }
-  return (
-    <>
-      <label
-        class={isDragOver ? 'drop over' : 'drop'}
-        onDragOver={event => {
-          event.preventDefault()
-          setDragOver(true)
-        }}
-        onDragLeave={() => setDragOver(false)}
-        onDrop={event => {
-          event.preventDefault()
-          setDragOver(false)
-          const file = event.dataTransfer?.files[0]
-          if (file) importFile(file)
-        }}
-      >
-        <input
-          type="file"
-          class="hidden-text"
-          onChange={event => {
-            const file = event.currentTarget.files?.[0]
-            if (file) importFile(file)
-          }}
-        />
-        <b>Drop a line protocol file here</b> or click to browse. InfluxDB exports and gzip are supported.
-        {progress && (
-          <>
-            <progress max={progress.size} value={progress.bytesRead} aria-label={progress.name} />
-            <span role="status">
-              {formatBytes(progress.bytesRead)} of {formatBytes(progress.size)}
-              {progress.isDone && ', done'}
-            </span>
-          </>
-        )}
-      </label>
-      {error && (
-        <p class="error" role="alert">
-          {error}
-        </p>
-      )}
-      {progress && progress.rejected.size > 0 && (
-        <div class="notice">
-          <b>Rejected lines</b>
-          <ul>
-            {[...progress.rejected].map(([reason, lines]) => (
-              <li>
-                {formatCount(lines)} × {reason}
-              </li>
-            ))}
-          </ul>
-        </div>
-      )}
-    </>
-  )
-}
-
-/**
- * Counts rejected lines by reason, using a write error's `unable to parse '…': reason` entries or its dropped
- * count.
- */
-export function countByReason(message: string): Map<string, number> {
-  const counts = new Map<string, number>()
-  const add = (reason: string, lines: number) => counts.set(reason, (counts.get(reason) ?? 0) + lines)
-  const dropped = /^partial write: ([^]*) dropped=(\d+)$/.exec(message)
-  const text = dropped ? dropped[1] : message
-  const invalid = [...text.matchAll(/unable to parse '[^]*?': (.*)(?=\n|$)/g)]
-  invalid.forEach(([, reason]) => add(reason, 1))
-  if (!invalid.length) add(text, Number(dropped?.[2] ?? 1))
-  return counts
 }
