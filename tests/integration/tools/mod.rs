@@ -3,6 +3,7 @@
 mod command_line;
 mod failover;
 pub mod foreign_files;
+mod import_cases;
 mod inspect;
 pub mod reruns;
 pub mod shell;
