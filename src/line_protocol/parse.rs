@@ -215,6 +215,11 @@ impl Parser {
         (errors, self.scratch)
     }
 
+    /// Takes the error text collected so far, for a caller that examines one line at a time.
+    pub fn take_errors(&mut self) -> String {
+        std::mem::take(&mut self.errors)
+    }
+
     fn record_error(&mut self, text: &[u8], reason: &str) {
         self.lines_failed += 1;
         if self.errors.len() > self.scratch.line.limits.error_bytes_max {

@@ -41,6 +41,7 @@ mod v2;
 mod v3;
 pub(crate) mod waiting;
 mod write;
+mod write_report;
 
 pub(crate) use access_log::AccessLog;
 pub(crate) use head::Head;

@@ -3,10 +3,13 @@
 //! Long bodies are normally parsed as they stream in, which leaves no text to record. After a rejection,
 //! bodies for that database are therefore buffered for a while.
 
+use tidemark_net::pool::Reservation;
 use tidemark_runtime::Priority;
 
 use super::{Head, Http, credentials};
 use crate::cores::CoreRequest;
+use crate::error::ApiError;
+use crate::write::rejects::classify::check_bytes;
 use crate::write::rejects::is_rejection;
 use crate::write::{Senders, WriteError, WriteRequest, WriteSummary};
 
@@ -40,6 +43,12 @@ impl Http {
             self.writer.rejects.record_lines(request, result, body, || senders(head));
         }
     }
+}
+
+/// Grows the reservation of `body` by the memory that finding its rejected lines takes.
+pub(super) async fn reserve_for_checks(body: &[u8], memory: &mut Reservation) -> Result<(), ApiError> {
+    let total = (memory.bytes() + check_bytes(body.len() as u64)).min(memory.limit());
+    Ok(memory.grow_to(total, total).await?)
 }
 
 /// Returns the client's address and its username, if given.

@@ -8,11 +8,14 @@ use tidemark_meta::{ContainerId, Privilege, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
 use tidemark_net::pool::Pool;
 
+use super::rejects::reserve_for_checks;
 use super::reply::HttpResult;
+use super::write_report::WriteReport;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
+use crate::write::rejects::classify::check_bytes;
 use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
 
 /// Bytes of a body that `write-tracing` logs.
@@ -47,8 +50,22 @@ pub(crate) struct AuthorizedWrite {
 }
 
 impl Http {
-    /// Handles a 1.x write, with the parameters `db`, `rp`, `precision` and `consistency`.
+    /// Handles a 1.x write, with the parameters `db`, `rp`, `precision`, `consistency` and `report`.
     pub(crate) async fn write(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
+        let mut report = head.parameters.is_true("report").then(Box::<WriteReport>::default);
+        match (self.write_v1(head, body, report.as_deref_mut()).await, report) {
+            // The router adds the challenge to a 401.
+            (Err(error), Some(report)) if error.status != 401 => Ok(report.into_response(&error)),
+            (result, _) => result,
+        }
+    }
+
+    async fn write_v1(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+        report: Option<&mut WriteReport>,
+    ) -> HttpResult {
         let _permit = self.throttle.acquire(self.cores.runtime()).await.inspect_err(|_| {
             counters::add(&self.cores.counters().writes_throttled, 1);
         })?;
@@ -66,7 +83,7 @@ impl Http {
             precision: precision
                 .ok_or_else(|| WriteError::InvalidPrecision(parameters.get("precision").to_owned()))?,
         };
-        self.write_to(head, target, user, body).await
+        self.write_to(head, target, user, body, report).await
     }
 
     /// Handles a 2.x write, where `bucket` is `database/policy`.
@@ -96,7 +113,7 @@ impl Http {
                 "bucket name \"{bucket}\" is in db/rp form but has an empty database"
             )));
         }
-        self.write_to(head, WriteTarget { database, retention_policy, precision }, user, body).await
+        self.write_to(head, WriteTarget { database, retention_policy, precision }, user, body, None).await
     }
 
     async fn write_to(
@@ -105,6 +122,7 @@ impl Http {
         target: WriteTarget<'_>,
         user: Option<UserInfo>,
         body: RequestBody,
+        report: Option<&mut WriteReport>,
     ) -> HttpResult {
         let counters = self.cores.counters();
         counters::add(&counters.write_requests, 1);
@@ -122,6 +140,7 @@ impl Http {
         }
         let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= STREAMING_BYTES_MIN);
         if is_long
+            && report.is_none()
             && Encoding::from_headers(&head.parts.headers) == Encoding::Identity
             && !may_be_compressed(head)
             && !self.config.http.write_tracing
@@ -135,9 +154,19 @@ impl Http {
             counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
-        let body = self.read_lines(head, target.database, body).await?;
-        let request = self.write_request(&target, authorized, head);
-        let written = self.writer.write_forwarded_lines(&request, &body, path).await;
+        // The memory for a report is reserved first, because a client can repeat only what was not stored.
+        let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
+        let body = body.with_headroom(if report.is_some() { check_bytes(length) } else { 0 });
+        let (body, mut memory) = self.read_lines(head, target.database, body).await?.into_parts();
+        if report.is_some() {
+            self.boxed(head, reserve_for_checks(&body, &mut memory)).await?;
+        }
+        let (request, mut may_be_stored) = (self.write_request(&target, authorized, head), false);
+        let written = self.writer.write_forwarded_lines(&request, &body, path, &mut may_be_stored).await;
+        if let Some(report) = report {
+            report.may_be_stored = may_be_stored;
+            report.rejected = self.boxed(head, self.list_rejected_lines(&request, &body, &written)).await;
+        }
         self.record_rejects(head, &request, Some(&*body), &written);
         let written = self.record_write_result(written);
         counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);

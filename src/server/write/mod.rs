@@ -183,15 +183,17 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         body: &[u8],
     ) -> Result<WriteSummary, WriteError> {
-        self.write_forwarded_lines(request, body, ForwardPath::default()).await
+        self.write_forwarded_lines(request, body, ForwardPath::default(), &mut false).await
     }
 
     /// Like [`write_lines`](Self::write_lines), for a body that has passed through the clusters in `path`.
+    /// Sets `may_be_stored` unless it is certain that no point was stored.
     pub(crate) async fn write_forwarded_lines(
         &self,
         request: &WriteRequest<'_>,
         body: &[u8],
         path: ForwardPath,
+        may_be_stored: &mut bool,
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
@@ -201,6 +203,9 @@ impl<B: Backend> Writer<B> {
         let mut parser = Parser::new(request.options(), scratch);
         let sent =
             self.route_and_send(request, &mut router, &mut memory, Input::Lines(body, &mut parser)).await;
+        // After a disk error, the points may be in the WAL and return at the next start.
+        *may_be_stored =
+            router.may_be_stored || matches!(sent, Err(WriteError::Unavailable(_) | WriteError::Failed(_)));
         self.notify_observers(request, Body::Lines(body), path, &router).await;
         sent.and_then(|()| build_result(router.points(), &router.drops, parser.into_errors().0))
     }

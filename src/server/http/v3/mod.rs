@@ -10,7 +10,7 @@ use tidemark_line_protocol::Precision;
 use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_net::pool::Reservation;
 
-use super::rejects::senders;
+use super::rejects::{reserve_for_checks, senders};
 use super::reply::HttpResult;
 use super::write::WriteTarget;
 use super::{Head, Http, reply};
@@ -106,11 +106,6 @@ impl Http {
             line => Ok(line),
         }
     }
-}
-
-async fn reserve_for_checks(body: &[u8], memory: &mut Reservation) -> Result<(), ApiError> {
-    let total = (memory.bytes() + check_bytes(body.len() as u64)).min(memory.limit());
-    Ok(memory.grow_to(total, total).await?)
 }
 
 fn precision(head: &Head) -> Result<Precision, ApiError> {

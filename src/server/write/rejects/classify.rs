@@ -3,7 +3,7 @@
 //! The client's response carries only one reason, so the body is parsed again afterward. Points from other
 //! protocols are checked in the same way and formatted as line protocol.
 
-use std::ops::Range;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -52,6 +52,14 @@ pub(crate) struct RejectedLine {
     pub reason: String,
 }
 
+/// The step of a write that rejected a line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Unparsable,
+    /// The line is well-formed, and counts toward the write's `dropped`.
+    Dropped,
+}
+
 impl RejectedLine {
     pub(crate) fn new(at: usize, line: &[u8], reason: String) -> Self {
         let mut text = quoted(line).into_owned();
@@ -71,7 +79,22 @@ pub(crate) async fn find_rejected_lines(
     limits: Limits,
 ) -> Vec<RejectedLine> {
     let types = FieldTypeCache { cores, nodes, definitions: HashMap::new(), bytes: 0 };
-    check_lines(cores, request, body, is_truncated, limits, Some(types)).await
+    let mut rejected = Vec::new();
+    check_lines(cores, request, body, is_truncated, limits, Some(types), collect_into(&mut rejected)).await;
+    rejected
+}
+
+/// Passes the rejected lines of a body to `visit` in order, until it breaks.
+pub(crate) async fn visit_rejected_lines(
+    cores: &Cores,
+    nodes: Option<&dyn Nodes>,
+    request: &WriteRequest<'_>,
+    body: &[u8],
+    limits: Limits,
+    visit: impl FnMut(RejectedLine, Cause) -> ControlFlow<()>,
+) {
+    let types = FieldTypeCache { cores, nodes, definitions: HashMap::new(), bytes: 0 };
+    check_lines(cores, request, body, false, limits, Some(types), visit).await;
 }
 
 /// Returns the lines that a write would reject for a reason other than a field type. Unlike
@@ -82,7 +105,22 @@ pub(crate) async fn find_invalid_lines(
     body: &[u8],
     limits: Limits,
 ) -> Vec<RejectedLine> {
-    check_lines(cores, request, body, false, limits, None).await
+    let mut rejected = Vec::new();
+    check_lines(cores, request, body, false, limits, None, collect_into(&mut rejected)).await;
+    rejected
+}
+
+/// Returns a visitor that collects lines up to [`LINES_MAX`] and [`FORMATTED_BYTES_MAX`].
+fn collect_into(rejected: &mut Vec<RejectedLine>) -> impl FnMut(RejectedLine, Cause) -> ControlFlow<()> {
+    let mut bytes = 0;
+    move |line, _| {
+        bytes += line.text.len();
+        rejected.push(line);
+        match rejected.len() < LINES_MAX && bytes <= FORMATTED_BYTES_MAX {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    }
 }
 
 async fn check_lines(
@@ -92,45 +130,44 @@ async fn check_lines(
     is_truncated: bool,
     limits: Limits,
     mut types: Option<FieldTypeCache<'_>>,
-) -> Vec<RejectedLine> {
+    mut visit: impl FnMut(RejectedLine, Cause) -> ControlFlow<()>,
+) {
     let (meta, now) = (cores.view().current(), cores.now_at(request.now));
-    let Ok((_, policy)) = request.destination(&meta) else {
-        return Vec::new();
-    };
+    let Ok((_, policy)) = request.destination(&meta) else { return };
     let limits = Limits { fields_max: limits.fields_max, ..Limits::default() };
     let mut parser = Parser::new(request.options(), Scratch::new(limits));
-    let mut rejected: Vec<(Range<usize>, Option<String>)> = Vec::new();
-    let (mut lines_read, mut rejected_bytes, mut error_bytes) = (0, 0, 0);
-    while rejected.len() < LINES_MAX && rejected_bytes <= FORMATTED_BYTES_MAX {
-        let (start, failed_before) = (parser.consumed(), parser.lines_failed());
+    let (mut lines_read, mut retained_bytes) = (0, 0);
+    loop {
+        let start = parser.consumed();
         let mut validator = LineValidator::new(policy, now);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut validator, 1);
-        if parser.allocated_bytes() > error_bytes + CACHE_BYTES_MAX {
+        let error = parser.take_errors();
+        if parser.allocated_bytes() > retained_bytes + CACHE_BYTES_MAX {
             parser.release_memory();
-            error_bytes = parser.allocated_bytes();
+            retained_bytes = parser.allocated_bytes();
         }
-        let line_range = start..parser.consumed().min(body.len());
-        if is_truncated && line_range.end == body.len() {
-            break;
+        let end = parser.consumed().min(body.len());
+        if is_truncated && end == body.len() {
+            return;
         }
-        if parser.lines_failed() > failed_before {
-            rejected_bytes += line_range.len().min(LINE_BYTES_MAX);
-            rejected.push((line_range, None));
-        } else if let Some(reason) = validator.rejection_reason(types.as_mut()).await {
-            rejected_bytes += line_range.len().min(LINE_BYTES_MAX);
-            rejected.push((line_range, Some(reason)));
+        let rejection = match error.is_empty() {
+            true => validator.rejection_reason(types.as_mut()).await.map(|reason| (reason, Cause::Dropped)),
+            false => Some((error, Cause::Unparsable)),
+        };
+        if let Some((message, cause)) = rejection
+            && visit(describe_line(start, &body[start..end], &message), cause).is_break()
+        {
+            return;
         }
         if step == Step::Done {
-            break;
+            return;
         }
         lines_read += 1;
         if lines_read % LINES_PER_YIELD == 0 {
             futures_lite::future::yield_now().await;
         }
     }
-    let errors = parser.into_errors().0.unwrap_or_default();
-    attach_reasons(body, rejected, &errors)
 }
 
 /// Returns the rejected points, formatted as lines.
@@ -164,32 +201,17 @@ pub(crate) async fn find_rejected_points(
     rejected
 }
 
-/// Builds the rejected lines from their byte ranges in `body`. A line whose reason is `None` failed to parse,
-/// and takes the next entry of `errors`. Those entries have the form `unable to parse '<line>': <reason>`.
-fn attach_reasons(
-    body: &[u8],
-    rejected: Vec<(Range<usize>, Option<String>)>,
-    mut errors: &str,
-) -> Vec<RejectedLine> {
-    let lines = rejected.into_iter().map(|(range, reason)| {
-        let at = range.start;
-        let text = quoted(&body[range]);
-        let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
-        let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
-        let reason = reason.unwrap_or_else(|| {
-            let rest = errors.strip_prefix("unable to parse '").and_then(|rest| {
-                // The error message includes the line's trailing whitespace.
-                let rest = rest.strip_prefix(text)?.trim_start_matches([' ', '\t']);
-                rest.strip_prefix("': ")
-            });
-            let (reason, rest) =
-                rest.unwrap_or(errors).split_once('\n').unwrap_or((rest.unwrap_or(errors), ""));
-            errors = rest;
-            reason.to_owned()
-        });
-        RejectedLine::new(at, text.as_bytes(), reason)
-    });
-    lines.collect()
+/// Builds a rejected line. `message` is the reason, or has the form `unable to parse '<line>': <reason>`.
+fn describe_line(at: usize, line: &[u8], message: &str) -> RejectedLine {
+    let text = quoted(line);
+    let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
+    let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
+    // The message may quote a few more bytes than `text` has, such as trailing whitespace.
+    let reason = message
+        .strip_prefix("unable to parse '")
+        .and_then(|rest| rest.strip_prefix(text)?.split_once("': "))
+        .map_or(message, |(_, reason)| reason);
+    RejectedLine::new(at, text.as_bytes(), reason.to_owned())
 }
 
 /// A sink that validates a single line.
@@ -325,18 +347,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_errors_are_matched_to_their_lines() {
-        let body = b"m v=\nm v=1\n  n,a v=\"x\ny\"  \nm t=1";
-        let rejected = vec![(0..5, None), (5..11, Some("beyond".to_owned())), (11..27, None)];
-        let errors = "unable to parse 'm v=': missing field value\n\
-            unable to parse 'n,a v=\"x\ny\"  ': missing tag value";
-        let lines = attach_reasons(body, rejected, errors);
-        let line = |at, text: &str, reason: &str| RejectedLine::new(at, text.as_bytes(), reason.to_owned());
-        let expected = [
-            line(0, "m v=", "missing field value"),
-            line(5, "m v=1", "beyond"),
-            line(11, "n,a v=\"x\ny\"", "missing tag value"),
-        ];
-        assert_eq!(lines, expected);
+    fn reason_does_not_repeat_the_line() {
+        let check = |line: &str, message: &str, text: &str, reason: &str| {
+            let expected = RejectedLine::new(0, text.as_bytes(), reason.to_owned());
+            assert_eq!(describe_line(0, line.as_bytes(), message), expected);
+        };
+        check("m v=\n", "unable to parse 'm v=': missing field value", "m v=", "missing field value");
+        check("m v=1\n", "beyond", "m v=1", "beyond");
+        check("  n,a v=\"x\ny\"  \n", "unable to parse 'n,a v=\"x\ny\"  ': bad", "n,a v=\"x\ny\"", "bad");
     }
 }
