@@ -46,7 +46,7 @@ pub struct Flags {
     /// Password of the user. Use `-password ''` to be prompted for it. Default: `INFLUX_PASSWORD`.
     #[arg(long)]
     pub password: Option<String>,
-    /// Database to use.
+    /// Database to use. `-import` refuses a file that names another.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub database: String,
     /// Run this statement or shell command, then exit.
@@ -73,6 +73,9 @@ pub struct Flags {
     /// Import the export file at `-path`.
     #[arg(long)]
     pub import: bool,
+    /// Import into this database instead of the one that the file names.
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub newdb: String,
     /// Export all databases, or only `-database`, in the format that `-import` reads. Writes to `-path`, or
     /// to standard output.
     #[arg(long)]

@@ -114,13 +114,6 @@ impl Connection {
         Err(self.combine_failures(failures))
     }
 
-    /// Returns whether the caller may retry a write that has failed temporarily.
-    pub(crate) fn may_retry_write(&self, lines: &[u8], failure: &RequestError) -> bool {
-        self.node_count() == 1
-            || matches!(failure, RequestError::NoNode(_) | RequestError::Rejected { status: 429, .. })
-            || may_resend(Resend::for_write(lines), failure)
-    }
-
     /// Pings the first available node. The node check is skipped, because it may need privileges.
     pub(crate) fn ping_any(&self) -> Result<Option<String>, RequestError> {
         let mut unchecked = self.clone();
@@ -214,7 +207,7 @@ fn may_resend(resend: Resend, failure: &RequestError) -> bool {
 }
 
 /// Returns whether the watchdog or a proxy has given up waiting for the node.
-fn is_hang(failure: &RequestError) -> bool {
+pub(crate) fn is_hang(failure: &RequestError) -> bool {
     matches!(failure, RequestError::Hung(_) | RequestError::Rejected { status: 504, .. })
 }
 

@@ -105,6 +105,9 @@ fn print(text: &str) {
 
 fn run_with_flags(mut flags: Flags) -> session::Result {
     let fail = |text: String| Err(ShellError::Statement(text));
+    if !flags.newdb.is_empty() && (!flags.import || !flags.execute.is_empty()) {
+        return fail("-newdb applies only to -import".to_owned());
+    }
     let has_terminal = io::stdin().is_terminal();
     if flags.prompts_for_password() && !has_terminal {
         return fail("unable to prompt for a password with no TTY".to_owned());

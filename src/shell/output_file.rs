@@ -327,7 +327,9 @@ fn is_point(line: &str) -> bool {
 /// Returns whether `head` begins like a rejects file. A hand-written import file has the same headings, but
 /// they are not followed by one of the server's error messages.
 fn is_rejects(head: &str) -> bool {
-    const REASONS: [&str; 7] = [
+    const REASONS: [&str; 8] = [
+        "error: ",
+        // The files of earlier releases have the message alone.
         "partial write: ",
         "unable to parse ",
         "field type conflict",

@@ -8,7 +8,7 @@ use ureq::http::Response;
 use crate::response::QueryResponse;
 
 /// Maximum number of bytes to read from an error response.
-const ERROR_BYTES_MAX: u64 = 64 << 10;
+pub(super) const ERROR_BYTES_MAX: u64 = 64 << 10;
 
 /// How rustls begins the message for a certificate that fails verification.
 const BAD_CERTIFICATE: &str = "invalid peer certificate";
@@ -55,20 +55,25 @@ impl std::fmt::Display for RequestError {
 
 /// Converts an error response.
 pub(super) fn rejection(response: Response<ureq::Body>) -> RequestError {
+    rejection_within(response, ERROR_BYTES_MAX)
+}
+
+/// Converts an error response, of which it reads up to `bytes_max`.
+pub(super) fn rejection_within(response: Response<ureq::Body>, bytes_max: u64) -> RequestError {
     let status = response.status().as_u16();
     let retry_after = response
         .headers()
         .get("retry-after")
         .and_then(|value| value.to_str().ok()?.parse().ok())
         .map(Duration::from_secs);
-    let body = read_error_body(response);
+    let body = read_error_body(response, bytes_max);
     RequestError::Rejected { status, message: error_message(&body), body, retry_after }
 }
 
-/// Reads the body of an error response, up to [`ERROR_BYTES_MAX`].
-pub(super) fn read_error_body(response: Response<ureq::Body>) -> String {
+/// Reads the body of an error response, up to `bytes_max`.
+pub(super) fn read_error_body(response: Response<ureq::Body>, bytes_max: u64) -> String {
     let mut bytes = Vec::new();
-    let _ = response.into_body().into_reader().take(ERROR_BYTES_MAX).read_to_end(&mut bytes);
+    let _ = response.into_body().into_reader().take(bytes_max).read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 

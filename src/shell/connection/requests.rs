@@ -10,7 +10,7 @@ use ureq::http::Response;
 
 use super::Connection;
 use super::endpoint::Endpoint;
-use super::error::{RequestError, rejection};
+use super::error::{RequestError, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
 use crate::failover;
@@ -26,6 +26,9 @@ const MESSAGE_PACK: &str = "application/x-msgpack";
 
 /// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
 const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;
+
+/// Limit on the error response to a write. InfluxDB quotes every invalid line of a batch, with JSON escapes.
+const WRITE_ERROR_BYTES_MAX: u64 = 64 << 20;
 
 /// A query and its request parameters.
 #[derive(Debug, Clone, Default)]
@@ -138,10 +141,22 @@ impl Connection {
 
     /// Writes line protocol.
     pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
-        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines))
+        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines, &[]))
     }
 
-    fn write_once(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+    /// Writes line protocol, and asks that the body of an error say what became of the lines. Servers without
+    /// that feature ignore the request.
+    pub(crate) fn write_with_report(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+        let write = |node: &Self| node.write_once(target, lines, &[("report", "true")]);
+        self.with_failover(|| Resend::for_write(lines), write)
+    }
+
+    fn write_once(
+        &self,
+        target: &WriteTarget,
+        lines: &[u8],
+        options: &[(&str, &str)],
+    ) -> Result<(), RequestError> {
         let parameters = [
             ("db", target.database.as_str()),
             ("rp", target.retention_policy.as_str()),
@@ -150,13 +165,14 @@ impl Connection {
             // Exports contain unsigned integers. InfluxDB ignores this parameter.
             ("unsigned", "true"),
         ];
+        let parameters = [&parameters[..], options].concat();
         let response =
             self.send("POST", "write", &parameters, Some((lines, "text/plain; charset=utf-8")), None)?;
         let status = response.status().as_u16();
         if status == 204 || status == 200 {
             return Ok(());
         }
-        Err(rejection(response))
+        Err(rejection_within(response, WRITE_ERROR_BYTES_MAX))
     }
 
     /// Sends a binary request and returns the response body. Any status other than 200 is an error, and so

@@ -5,7 +5,7 @@ use std::io::{BufReader, Read};
 use tidemark_influxql::{Parameters, parse_query};
 use ureq::http::Response;
 
-use super::error::{RequestError, error_message, read_error_body};
+use super::error::{ERROR_BYTES_MAX, RequestError, error_message, read_error_body};
 use crate::interrupt::Interrupt;
 use crate::response::QueryResponse;
 
@@ -46,7 +46,8 @@ impl ResponseStream {
         let reader: Box<dyn Read + Send> = match is_json {
             true => Box::new(response.into_body().into_reader()),
             false => {
-                let text = serde_json::json!({ "error": error_message(&read_error_body(response)) });
+                let body = read_error_body(response, ERROR_BYTES_MAX);
+                let text = serde_json::json!({ "error": error_message(&body) });
                 Box::new(std::io::Cursor::new(text.to_string().into_bytes()))
             }
         };

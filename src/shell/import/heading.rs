@@ -1,5 +1,53 @@
 //! The headings of an import file: special comments that describe the lines after them.
 
+use tidemark_influxql::{Parameters, parse_query};
+
+use super::lines::is_point;
+
+/// The meaning of a line.
+pub(crate) enum Content {
+    Heading(Heading),
+    /// A comment or a blank line.
+    Nothing,
+    Point,
+    Statements,
+    /// The file's first content is neither InfluxQL nor line protocol, so its format is not supported.
+    Unknown,
+}
+
+/// The part of the file that is being read.
+#[derive(Default)]
+pub(crate) struct Section {
+    pub is_dml: bool,
+    /// True once a `# DDL` heading or a statement has been read.
+    pub has_statements: bool,
+}
+
+impl Section {
+    /// Classifies the next line. A point where a statement is expected starts the DML section, as in a file
+    /// without headings.
+    pub(crate) fn read(&mut self, line: &[u8]) -> Content {
+        if let Some(heading) = Heading::parse(line) {
+            self.is_dml = heading != Heading::Ddl;
+            self.has_statements |= !self.is_dml;
+            return Content::Heading(heading);
+        }
+        if matches!(line.trim_ascii_start().first(), None | Some(b'#')) {
+            return Content::Nothing;
+        }
+        if self.is_dml {
+            return Content::Point;
+        }
+        let is_valid = parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok();
+        if !is_valid && is_point(line) {
+            self.is_dml = true;
+            return Content::Point;
+        }
+        self.has_statements |= is_valid;
+        if self.has_statements { Content::Statements } else { Content::Unknown }
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Heading {
     /// `# DDL`: statements follow.

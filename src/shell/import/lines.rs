@@ -133,9 +133,14 @@ fn may_close_string(line: &[u8]) -> bool {
     true
 }
 
+/// Returns the number of physical lines in a logical line.
+pub(crate) fn physical_lines(line: &[u8]) -> u64 {
+    1 + memchr::memchr_iter(b'\n', line.strip_suffix(b"\n").unwrap_or(line)).count() as u64
+}
+
 /// Returns whether `line` is exactly one valid point.
 pub(crate) fn is_point(line: &[u8]) -> bool {
-    check_point(line).is_ok()
+    check_point(line, Precision::Nanosecond).is_ok()
 }
 
 /// Explains why a line is neither a point nor a statement. The caller prefixes the message with "line N". The
@@ -150,14 +155,14 @@ pub(crate) fn explain_unknown_format(line: &[u8]) -> String {
     let hint = format.map(|format| format!(" If the file is {format}, convert it to line protocol first."));
     format!(
         "is neither line protocol ({}) nor an InfluxQL statement ({}); nothing was imported.{}",
-        check_point(line).err().unwrap_or_default(),
+        check_point(line, Precision::Nanosecond).err().unwrap_or_default(),
         parse_query(&text, &Parameters::new()).err().map(|error| error.to_string()).unwrap_or_default(),
         hint.unwrap_or_default()
     )
 }
 
 /// Checks that `line` is exactly one valid point, and returns the reason if it is not.
-fn check_point(line: &[u8]) -> Result<(), String> {
+pub(crate) fn check_point(line: &[u8], precision: Precision) -> Result<(), String> {
     #[derive(Default)]
     struct Count(u32);
     impl Sink for Count {
@@ -170,7 +175,7 @@ fn check_point(line: &[u8]) -> Result<(), String> {
             self.0 = self.0.max(line + 1);
         }
     }
-    let options = Options { precision: Precision::Nanosecond, now: 0, unsigned: true, validate_keys: false };
+    let options = Options { precision, now: 0, unsigned: true, validate_keys: false };
     let (mut parser, mut count) = (Parser::new(options, Scratch::default()), Count::default());
     let is_one_point = parser.step(line, &mut count, usize::MAX) == Step::Done && count.0 == 1;
     match parser.into_errors().0 {
@@ -190,7 +195,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, text).unwrap();
-        let mut lines = Lines::new(Source::open(&path, false).unwrap());
+        let mut lines = Lines::new(Source::from_file(std::fs::File::open(&path).unwrap(), false).unwrap());
         let (mut line, mut actual, mut offset) = (Vec::new(), Vec::new(), 0);
         while let Some(kind) = lines.next(&mut line).unwrap() {
             offset += line.len() as u64;
@@ -228,7 +233,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, text).unwrap();
-        let mut lines = Lines::new(Source::open(&path, false).unwrap());
+        let mut lines = Lines::new(Source::from_file(std::fs::File::open(&path).unwrap(), false).unwrap());
         let (mut line, mut count) = (Vec::new(), 0);
         while lines.next(&mut line).unwrap() == Some(LineKind::Unterminated) {
             count += 1;

@@ -1,52 +1,52 @@
 //! Implements `-import`, which loads an `influx_inspect` export or any other line protocol file.
 //!
-//! 1. [`source`] decodes a plain or gzip file, and [`lines`] splits it into lines. Both track the offset.
-//! 2. Statements before `# DML` are executed. Later lines are batched by database and retention policy. A
-//!    file without headings (`# DDL`, `# DML`) is treated as line protocol for the `-database` flag.
-//! 3. Each batch is written, with retries while the server is overloaded or unreachable.
-//! 4. A rejected batch is logged. With `-rejects`, it is bisected and the bad lines are saved by [`rejects`].
+//! 1. [`input`] opens the file or pipe, [`source`] decodes it, and [`lines`] splits it into lines.
+//! 2. With `-database` or `-newdb`, [`destination`] first checks that the file leads nowhere else.
+//! 3. Statements before `# DML` are executed. Later lines are batched by database and retention policy.
+//! 4. [`delivery`] writes each batch, and [`report`] finds the lines that the server has rejected. They are
+//!    printed, or saved by [`rejects`].
 //! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.
 //!
-//! Delivery is at least once. A batch that was abandoned at a hung node ends the import, because that node
-//! could execute it after later batches.
+//! Lines are sent in the order of the file, and never again once the server has acknowledged them.
 
+mod batch;
+mod delivery;
+mod destination;
 mod heading;
+mod input;
 mod lines;
 mod rejects;
+mod report;
 mod resume;
 mod source;
 mod statements;
 
 use std::io::{self, IsTerminal, Write};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use tidemark_cli::shell::Flags;
-use tidemark_influxql::{Parameters, parse_query};
 
-use super::connection::{Connection, RequestError, WriteTarget};
+use super::connection::{Connection, WriteTarget};
 use super::interrupt::Interrupt;
 use super::session::Session;
-use super::{progress, statement, text};
-use heading::Heading;
+use super::{progress, text};
+use batch::{Batch, Place};
+use delivery::Delivery;
+use destination::Destination;
+use heading::{Content, Heading, Section};
+use input::Input;
 use lines::{LineKind, Lines};
-use rejects::Rejects;
+use rejects::{Rejects, UNCONFIRMED_PREFIX};
 use resume::Position;
 use source::Source;
 use statements::{Outcome, StatementRunner};
 
-/// Maximum number of lines in a batch, as in `influx`.
-const BATCH_LINES: usize = 5_000;
-/// A batch is sent early once it reaches this size, because servers limit request bodies.
-const BATCH_BYTES: usize = 8 << 20;
 /// Number of lines between status messages, as in `influx`.
 const STATUS_LINES: u64 = 100_000;
-/// Maximum number of attempts per batch while the server is overloaded or unreachable.
-const ATTEMPTS_MAX: u32 = 12;
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 type Result<T = ()> = std::result::Result<T, String>;
 
@@ -54,7 +54,10 @@ type Result<T = ()> = std::result::Result<T, String>;
 struct Import<'a> {
     connection: &'a Connection,
     interrupt: &'a Interrupt,
+    destination: Destination,
     target: WriteTarget,
+    /// Why the server accepts no writes to `target`. Lines fail without a request until the next heading.
+    target_error: Option<String>,
     points_per_second: u64,
     rejects: Option<Rejects>,
     /// The import's offset and counters, which are saved to the resume file.
@@ -62,8 +65,7 @@ struct Import<'a> {
     resume_path: Option<std::path::PathBuf>,
     batch: Batch,
     statements: StatementRunner,
-    /// True once a `# DDL` heading or a statement has been read.
-    has_statements: bool,
+    section: Section,
     /// True if lines that are not valid UTF-8 are accepted (`-raw`).
     is_raw: bool,
     started: Instant,
@@ -76,35 +78,11 @@ struct Import<'a> {
     inserted_before: u64,
 }
 
-/// Newline-terminated lines for one write request.
-#[derive(Default)]
-struct Batch {
-    bytes: Vec<u8>,
-    /// The end offset of each line. Newlines do not suffice, because string fields can contain them.
-    ends: Vec<usize>,
-}
-
-impl Batch {
-    fn add(&mut self, line: &[u8]) {
-        // Strip carriage returns, which InfluxDB treats as part of the line.
-        let end = line.iter().rposition(|byte| !matches!(byte, b'\r' | b'\n')).map_or(0, |last| last + 1);
-        self.bytes.extend_from_slice(&line[..end]);
-        self.bytes.push(b'\n');
-        self.ends.push(self.bytes.len());
-    }
-
-    fn lines(&self) -> Vec<&[u8]> {
-        let starts = std::iter::once(&0).chain(&self.ends);
-        starts.zip(&self.ends).map(|(start, end)| &self.bytes[*start..*end]).collect()
-    }
-}
-
 /// Imports the file given by `-path`.
 pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     if flags.path.is_empty() {
         return Err("file argument required".to_owned());
     }
-    session.interrupt.listen().map_err(|error| error.to_string())?;
     let path = Path::new(&flags.path);
     let is_stdin = flags.path == "-";
     if flags.resume && is_stdin {
@@ -121,7 +99,18 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         _ => Position::default(),
     };
     position.identity = identity.unwrap_or_default();
-    let mut source = Source::open(path, flags.compressed).map_err(|error| format_path_error(path, &error))?;
+    let mut destination = Destination::new(flags);
+    if position.offset > 0 && !destination.continues(&position) {
+        return Err(format!(
+            "the interrupted import had another -database or -newdb: repeat its flags, or delete {} to start \
+             over",
+            resume::path_for(path).display()
+        ));
+    }
+    position.newdb.clone_from(&flags.newdb);
+    let mut source = open_checked(path, flags.compressed, &mut destination)?;
+    // Until here, Ctrl-C simply ends the process.
+    session.interrupt.listen().map_err(|error| error.to_string())?;
     if position.offset > 0 {
         source.skip_to(position.offset).map_err(|error| format_path_error(path, &error))?;
         log(&mut io::stdout(), &format!("Resuming after {} lines", position.lines));
@@ -143,17 +132,19 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         interrupt: &session.interrupt,
         target: WriteTarget {
             database: match position.database.as_str() {
-                "" => session.settings.database.clone(),
+                "" => destination.name().to_owned(),
                 database => database.to_owned(),
             },
             retention_policy: position.retention_policy.clone(),
             precision: session.settings.precision.clone(),
             consistency: session.settings.consistency.clone(),
         },
+        destination,
+        target_error: None,
         points_per_second: flags.pps.max(0) as u64,
         rejects,
         inserted_before: position.inserted,
-        has_statements: position.commands > 0,
+        section: Section { is_dml: position.is_dml, has_statements: position.commands > 0 },
         position,
         resume_path,
         batch: Batch::default(),
@@ -166,6 +157,29 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     };
     let result = import.process_lines(&mut Lines::new(source), flags.resume);
     import.finish(result, flags.resume)
+}
+
+/// Opens the input. Fails if it contradicts the database that the user has named.
+fn open_checked(path: &Path, is_compressed: bool, destination: &mut Destination) -> Result<Source> {
+    let read_error = |error: io::Error| format_path_error(path, &error);
+    let mut input = Input::open(path, is_compressed).map_err(read_error)?;
+    if !destination.name().is_empty() {
+        let check = |source: Source| {
+            let bar = io::stderr().is_terminal().then(|| progress::import_bar(source.file_size));
+            let bar = bar.unwrap_or_else(ProgressBar::hidden).with_message("checking the file");
+            let checked = destination.check(Lines::new(source), |bytes| bar.set_position(bytes));
+            bar.finish_and_clear();
+            checked
+        };
+        if let Some(Err(error)) = input.preview(check).map_err(read_error)? {
+            return Err(format!("nothing was imported, because {error}"));
+        }
+    }
+    input.into_source().map_err(read_error)
+}
+
+fn rejects_error(error: io::Error) -> String {
+    format!("failed to write the rejects file: {error}")
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -196,23 +210,32 @@ impl Import<'_> {
                 self.write_batch()?;
                 return Err(error);
             }
-            if let Some(heading) = Heading::parse(&line) {
-                // Flush first, because the buffered lines belong to the previous heading.
-                self.write_batch()?;
-                self.apply_heading(heading);
-            } else if !matches!(line.trim_ascii_start().first(), None | Some(b'#')) {
-                match self.position.is_dml || self.detect_line_protocol(&line)? {
-                    true => self.add_to_batch(&line, kind)?,
-                    false => self.run_statements(&line)?,
+            let place = Place {
+                first_line: self.position.lines + 1,
+                last_line: self.position.lines + lines::physical_lines(&line),
+                end_offset: lines.offset(),
+            };
+            let at_line = |error: String| format!("line {} {error}", place.first_line);
+            match self.section.read(&line) {
+                Content::Heading(heading) => {
+                    // Flush first, because the buffered lines belong to the previous heading.
+                    self.write_batch()?;
+                    self.apply_heading(heading).map_err(at_line)?;
                 }
+                Content::Nothing => {}
+                Content::Point => self.add_to_batch(&line, kind, place)?,
+                Content::Statements => {
+                    let statements = self.destination.statements(&String::from_utf8_lossy(&line));
+                    self.run_statements(&statements.map_err(at_line)?, place.first_line)?;
+                }
+                Content::Unknown => return Err(at_line(lines::explain_unknown_format(&line))),
             }
-            let newlines = line.strip_suffix(b"\n").unwrap_or(&line).iter().filter(|byte| **byte == b'\n');
-            self.position.lines += 1 + newlines.count() as u64;
-            if self.batch.ends.len() >= BATCH_LINES || self.batch.bytes.len() >= BATCH_BYTES {
+            self.position.lines = place.last_line;
+            if self.batch.is_full() {
                 self.write_batch()?;
                 self.log_status();
             }
-            if self.batch.ends.is_empty() {
+            if self.batch.is_empty() {
                 self.checkpoint(lines, is_resumable)?;
             }
         }
@@ -225,55 +248,50 @@ impl Import<'_> {
             return Some(format!("{message}, or use -raw to import the bytes unchanged"));
         }
         let has_bare_cr =
-            !self.position.is_dml && line.trim_ascii().contains(&b'\r') && !lines::is_point(line);
+            !self.section.is_dml && line.trim_ascii().contains(&b'\r') && !lines::is_point(line);
         has_bare_cr.then(|| "the file uses CR line endings; convert it with `tr '\\r' '\\n'`".to_owned())
     }
 
-    fn apply_heading(&mut self, heading: Heading) {
-        self.position.is_dml = !matches!(heading, Heading::Ddl);
+    fn apply_heading(&mut self, heading: Heading) -> Result {
+        self.target_error = None;
         match heading {
-            Heading::Ddl => self.has_statements = true,
-            Heading::Dml => {}
-            Heading::Database(name) => self.target.database = name,
+            Heading::Ddl | Heading::Dml => {}
+            Heading::Database(name) => self.target.database = self.destination.database(&name)?,
             Heading::Policy(name) => self.target.retention_policy = name,
         }
+        Ok(())
     }
 
-    /// Checks a line that was read where a statement is expected. If it is line protocol, as in a file
-    /// without headings, switches to the DML section and returns `true`.
-    fn detect_line_protocol(&mut self, line: &[u8]) -> Result<bool> {
-        if parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok() || !lines::is_point(line) {
-            return Ok(false);
-        }
+    fn add_to_batch(&mut self, line: &[u8], kind: LineKind, place: Place) -> Result {
         if self.target.database.is_empty() {
             return Err(format!(
                 "line {} is line protocol, but no database is selected: use -database, or add `# \
                  DML` and `# CONTEXT-DATABASE: name` above it",
-                self.position.lines + 1
+                place.first_line
             ));
         }
-        self.position.is_dml = true;
-        Ok(true)
-    }
-
-    fn add_to_batch(&mut self, line: &[u8], kind: LineKind) -> Result {
         if kind == LineKind::Terminated {
-            self.batch.add(line);
+            self.batch.add(line, place);
             return Ok(());
         }
         // Send an unterminated line alone, so that it cannot consume other lines.
         self.write_batch()?;
-        self.batch.add(line);
+        self.batch.add(line, place);
         self.write_batch()
+    }
+
+    /// Records that the server has acknowledged everything up to `offset`, which is the end of line `line`.
+    fn acknowledge(&mut self, offset: u64, line: u64, is_dml: bool) {
+        (self.position.offset, self.position.acknowledged_lines) = (offset, line);
+        self.position.is_dml = is_dml;
+        self.position.database.clone_from(&self.target.database);
+        self.position.retention_policy.clone_from(&self.target.retention_policy);
     }
 
     /// Records that the server has acknowledged every line read so far, and updates the progress bar. With
     /// `-resume`, also saves the position.
     fn checkpoint(&mut self, lines: &Lines, is_resumable: bool) -> Result {
-        self.position.offset = lines.offset();
-        self.position.acknowledged_lines = self.position.lines;
-        self.position.database.clone_from(&self.target.database);
-        self.position.retention_policy.clone_from(&self.target.retention_policy);
+        self.acknowledge(lines.offset(), self.position.lines, self.section.is_dml);
         if let Some(bar) = &self.bar {
             bar.set_position(lines.source().bytes_read());
             let inserted = self.position.inserted - self.inserted_before;
@@ -295,18 +313,11 @@ impl Import<'_> {
         }
     }
 
-    /// Runs a line of statements. Fails if the file's first line of content is not valid InfluxQL, because
-    /// the file is then in an unsupported format.
-    fn run_statements(&mut self, line: &[u8]) -> Result {
-        let (number, text) = (self.position.lines + 1, String::from_utf8_lossy(line));
-        if !self.has_statements && parse_query(&text, &Parameters::new()).is_err() {
-            return Err(format!("line {number} {}", lines::explain_unknown_format(line)));
-        }
-        self.has_statements = true;
+    fn run_statements(&mut self, statements: &[String], line: u64) -> Result {
         self.position.commands += 1;
-        for part in statement::split(&text) {
-            let outcome = self.statements.run(self.connection, part.trim());
-            self.record_outcome(number, outcome.map_err(|failure| failure.to_string())?);
+        for statement in statements {
+            let outcome = self.statements.run(self.connection, statement);
+            self.record_outcome(line, outcome.map_err(|failure| failure.to_string())?);
         }
         Ok(())
     }
@@ -323,97 +334,93 @@ impl Import<'_> {
     }
 
     fn write_batch(&mut self) -> Result {
-        if self.batch.ends.is_empty() {
+        if self.batch.is_empty() {
             return Ok(());
         }
         self.throttle()?;
         let batch = std::mem::take(&mut self.batch);
-        let lines = batch.ends.len() as u64;
-        let written = self.write(&batch.bytes);
+        let written = self.write_lines(&batch, 0..batch.len());
         self.last_write = Instant::now();
-        match written? {
-            None => self.position.inserted += lines,
-            Some(reason) if self.rejects.is_some() => self.bisect_rejected_batch(&batch, reason)?,
-            Some(reason) => {
-                self.warn(&format!("error writing batch:  {reason}"));
-                self.warn(String::from_utf8_lossy(&batch.bytes).trim_end());
-                self.position.failed += lines;
+        written
+    }
+
+    /// Writes a range of lines, counts them, and advances the position.
+    fn write_lines(&mut self, batch: &Batch, lines: Range<usize>) -> Result {
+        let before_retry = |wait, note: Option<String>| {
+            if let Some(note) = note {
+                self.warn(&note);
             }
-        }
+            self.wait(wait)
+        };
+        let delivery = match &self.target_error {
+            Some(reason) => Delivery::BadTarget(reason.clone()),
+            None => delivery::deliver(self.connection, &self.target, batch, lines.clone(), before_retry)?,
+        };
+        let (first, last) = (batch.places[lines.start], batch.places[lines.end - 1]);
+        let failed = match delivery {
+            Delivery::TooLarge => {
+                let middle = lines.start.midpoint(lines.end);
+                self.write_lines(batch, lines.start..middle)?;
+                return self.write_lines(batch, middle..lines.end);
+            }
+            Delivery::Stored(rejected) => {
+                for (index, reason) in &rejected {
+                    self.reject(batch, lines.start + index, reason)?;
+                }
+                rejected.len()
+            }
+            Delivery::Unconfirmed(reason) => {
+                let mut text = format!(
+                    "error: lines {} to {}: {reason}; the server does not say which lines it has rejected, \
+                     so all count as failed",
+                    first.first_line, last.last_line
+                );
+                if let Some(rejects) = &mut self.rejects {
+                    rejects
+                        .add_unconfirmed(&self.target, batch.text(lines.clone()), &reason)
+                        .map_err(rejects_error)?;
+                    text += &format!(
+                        "; to import some again, remove their {UNCONFIRMED_PREFIX:?} in the rejects file"
+                    );
+                }
+                self.warn(&text);
+                lines.len()
+            }
+            Delivery::BadTarget(reason) => {
+                if self.target_error.replace(reason.clone()).is_none() {
+                    self.warn(&format!(
+                        "error: line {}: {reason}; skipping the points for it",
+                        first.first_line
+                    ));
+                }
+                if let Some(rejects) = &mut self.rejects {
+                    rejects.add(&self.target, batch.text(lines.clone()), &reason).map_err(rejects_error)?;
+                }
+                lines.len()
+            }
+        };
+        self.position.failed += failed as u64;
+        self.position.inserted += (lines.len() - failed) as u64;
+        self.acknowledge(last.end_offset, last.last_line, true);
         Ok(())
     }
 
-    /// Writes lines, retrying while the server is overloaded or unreachable. Returns the server's error
-    /// message if it rejects them.
-    fn write(&self, lines: &[u8]) -> Result<Option<String>> {
-        let mut backoff = BACKOFF_MIN;
-        let mut attempts = 0;
-        loop {
-            let failure = match self.connection.write(&self.target, lines) {
-                Ok(()) => return Ok(None),
-                Err(failure) => failure,
-            };
-            attempts += 1;
-            let wait = match &failure {
-                RequestError::Interrupted => return Err(failure.to_string()),
-                RequestError::Unreachable(_) | RequestError::Hung(_) | RequestError::NoNode(_) => backoff,
-                RequestError::Rejected { status: 429 | 502.., retry_after, .. } => {
-                    retry_after.unwrap_or(backoff)
-                }
-                RequestError::Rejected { message, .. } => return Ok(Some(message.clone())),
-            };
-            if !self.connection.may_retry_write(lines, &failure) {
-                return Err(format!("failed to write a batch: {failure}"));
-            }
-            if attempts >= ATTEMPTS_MAX {
-                return Err(format!("write failed after {attempts} attempts: {failure}"));
-            }
-            if attempts == 1 {
-                self.warn(&format!(
-                    "note: write failed: {failure}; retrying up to {} times",
-                    ATTEMPTS_MAX - 1
-                ));
-            }
-            self.wait(wait.min(BACKOFF_MAX))?;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+    /// Saves a rejected line with `-rejects`, and prints it otherwise.
+    fn reject(&mut self, batch: &Batch, index: usize, reason: &str) -> Result {
+        if let Some(rejects) = &mut self.rejects {
+            return rejects.add(&self.target, batch.line(index), reason).map_err(rejects_error);
         }
-    }
-
-    /// Bisects a rejected batch to find the bad lines, writing the valid ones in the process.
-    fn bisect_rejected_batch(&mut self, batch: &Batch, reason: String) -> Result {
-        let lines = batch.lines();
-        let mut pending = vec![(lines.as_slice(), reason)];
-        while let Some((lines, reason)) = pending.pop() {
-            if let [line] = lines {
-                self.position.failed += 1;
-                if let Some(rejects) = &mut self.rejects {
-                    rejects
-                        .add(&self.target, line, &reason)
-                        .map_err(|error| format!("failed to write the rejects file: {error}"))?;
-                }
-                continue;
-            }
-            let (first, second) = lines.split_at(lines.len() / 2);
-            // Write the first half first, so that points with equal timestamps stay in order.
-            let mut rejected = Vec::new();
-            for half in [first, second] {
-                match self.write(&half.concat())? {
-                    None => self.position.inserted += half.len() as u64,
-                    Some(reason) => rejected.push((half, reason)),
-                }
-            }
-            pending.extend(rejected.into_iter().rev());
-        }
+        let (number, text) = (batch.places[index].first_line, String::from_utf8_lossy(batch.line(index)));
+        self.warn(&format!("error: line {number}: {reason}: {}", text.trim_end()));
         Ok(())
     }
 
     /// Sleeps as long as needed to respect `-pps`.
     fn throttle(&mut self) -> Result {
-        if self.points_per_second == 0 {
+        if self.points_per_second == 0 || self.target_error.is_some() {
             return Ok(());
         }
-        let batch_interval =
-            Duration::from_secs_f64(self.batch.ends.len() as f64 / self.points_per_second as f64);
+        let batch_interval = Duration::from_secs_f64(self.batch.len() as f64 / self.points_per_second as f64);
         self.wait(batch_interval.saturating_sub(self.last_write.elapsed()))
     }
 
@@ -456,11 +463,12 @@ impl Import<'_> {
             bar.finish_and_clear();
         }
         if let Some(rejects) = &mut self.rejects {
-            rejects.flush().map_err(|error| format!("failed to write the rejects file: {error}"))?;
+            rejects.flush().map_err(rejects_error)?;
         }
         let position = &self.position;
         let mut stdout = io::stdout();
-        if result.is_ok() || position.inserted > 0 || position.failed > 0 || position.commands > 0 {
+        let has_begun = position.inserted > 0 || position.failed > 0 || position.commands > 0;
+        if result.is_ok() || has_begun {
             log(&mut stdout, &format!("Processed {} commands", position.commands));
             log(&mut stdout, &format!("Processed {} inserts", position.inserted));
             log(&mut stdout, &format!("Failed {} inserts", position.failed));
@@ -482,7 +490,7 @@ impl Import<'_> {
                 if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
             }
             Err(error) => {
-                if self.resume_path.is_none() || position.offset == 0 {
+                if self.resume_path.is_none() || position.offset == 0 || !has_begun {
                     return Err(error);
                 }
                 self.save_position().map_err(|save_error| {

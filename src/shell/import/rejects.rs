@@ -1,5 +1,5 @@
 //! The `-rejects` file. Each rejected line follows a comment with the reason, so the file can be fixed and
-//! imported again.
+//! imported again. Lines that may have been stored are commented out, so that they are not written twice.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -7,6 +7,9 @@ use std::path::Path;
 use crate::connection::WriteTarget;
 use crate::export::write_context;
 use crate::output_file::{OutputFile, OutputKind};
+
+/// Starts each physical line of a point that may have been stored.
+pub(crate) const UNCONFIRMED_PREFIX: &str = "#? ";
 
 pub(crate) struct Rejects {
     file: BufWriter<OutputFile>,
@@ -32,8 +35,8 @@ impl Rejects {
             write_context(&mut self.file, &context.0, &context.1)?;
             self.context = Some(context);
         }
-        for reason in reason.lines() {
-            writeln!(self.file, "# {reason}")?;
+        for reason in reason.split(['\n', '\r']) {
+            writeln!(self.file, "# error: {reason}")?;
         }
         self.file.write_all(line)?;
         if !line.ends_with(b"\n") {
@@ -41,6 +44,18 @@ impl Rejects {
         }
         // Flush every line, because rejects are rare and must not be lost.
         self.file.flush()
+    }
+
+    /// Adds a batch of which the server has rejected an unknown part.
+    pub(crate) fn add_unconfirmed(
+        &mut self,
+        target: &WriteTarget,
+        lines: &[u8],
+        reason: &str,
+    ) -> io::Result<()> {
+        let lines = lines.split_inclusive(|byte| *byte == b'\n');
+        let comments: Vec<&[u8]> = lines.flat_map(|line| [UNCONFIRMED_PREFIX.as_bytes(), line]).collect();
+        self.add(target, &comments.concat(), reason)
     }
 
     pub(crate) fn flush(&mut self) -> io::Result<()> {
@@ -60,10 +75,12 @@ mod tests {
         let target = WriteTarget { database: "d".into(), ..WriteTarget::default() };
         rejects.add(&target, b"m v=\n", "bad\nvery").unwrap();
         rejects.add(&target, b"m v=,", "bad").unwrap();
+        rejects.add_unconfirmed(&target, b"m s=\"\nDDL\"\n", "some").unwrap();
         drop(rejects);
         assert_eq!(
             std::fs::read_to_string(path).unwrap(),
-            "# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# bad\n# very\nm v=\n# bad\nm v=,\n"
+            "# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# error: bad\n# error: very\nm v=\n\
+             # error: bad\nm v=,\n# error: some\n#? m s=\"\n#? DDL\"\n"
         );
     }
 }

@@ -32,13 +32,16 @@ pub(crate) struct Position {
     pub is_dml: bool,
     pub database: String,
     pub retention_policy: String,
+    /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.
+    #[serde(default)]
+    pub newdb: String,
     /// Number of lines of InfluxQL statements that were run.
     pub commands: u64,
     #[serde(default)]
     pub failed_commands: u64,
     /// Number of points that the server accepted.
     pub inserted: u64,
-    /// Number of points that the server rejected. Without `-rejects`, a rejected batch counts in full.
+    /// Number of points that the server rejected, or whose batch it rejected in part without naming them.
     pub failed: u64,
 }
 

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,7 +19,7 @@ pub(crate) struct Source {
     reader: Reader,
     /// The end of the last line read, in bytes of decompressed UTF-8 text.
     pub offset: u64,
-    /// The file size in bytes, or `None` for standard input.
+    /// The file size in bytes, or `None` for a pipe.
     pub file_size: Option<u64>,
     bytes_read: Arc<AtomicU64>,
 }
@@ -28,7 +27,7 @@ pub(crate) struct Source {
 enum Reader {
     /// An uncompressed UTF-8 file, which supports seeking.
     Plain(BufReader<CountingReader<File>>),
-    /// Standard input, gzip or UTF-16, which can only be read sequentially.
+    /// A pipe, gzip or UTF-16, which can only be read sequentially.
     Other(Box<dyn BufRead>),
 }
 
@@ -47,26 +46,21 @@ impl<R: Read> Read for CountingReader<R> {
 }
 
 impl Source {
-    /// Opens a file, or standard input for `-`. Detects gzip from the magic bytes even if `is_compressed` is
-    /// false.
-    pub(crate) fn open(path: &Path, is_compressed: bool) -> io::Result<Self> {
+    /// Reads a pipe. Detects gzip from the magic bytes even if `is_compressed` is false.
+    pub(crate) fn from_stream(stream: impl Read + 'static, is_compressed: bool) -> io::Result<Self> {
         let bytes_read = Arc::new(AtomicU64::new(0));
-        if path == Path::new("-") {
-            let mut stdin =
-                BufReader::new(CountingReader { inner: io::stdin(), bytes_read: bytes_read.clone() });
-            let is_gzip = is_compressed || stdin.fill_buf()?.starts_with(&GZIP_MAGIC);
-            let reader: Box<dyn BufRead> = match is_gzip {
-                true => Box::new(BufReader::new(MultiGzDecoder::new(stdin))),
-                false => Box::new(stdin),
-            };
-            return Ok(Self {
-                reader: Reader::Other(transcode_to_utf8(reader)?),
-                offset: 0,
-                file_size: None,
-                bytes_read,
-            });
-        }
-        let file = File::open(path)?;
+        let mut stream = BufReader::new(CountingReader { inner: stream, bytes_read: bytes_read.clone() });
+        let is_gzip = is_compressed || stream.fill_buf()?.starts_with(&GZIP_MAGIC);
+        let reader: Box<dyn BufRead> = match is_gzip {
+            true => Box::new(BufReader::new(MultiGzDecoder::new(stream))),
+            false => Box::new(stream),
+        };
+        Ok(Self { reader: Reader::Other(transcode_to_utf8(reader)?), offset: 0, file_size: None, bytes_read })
+    }
+
+    /// Like [`from_stream`](Self::from_stream), for a regular file.
+    pub(crate) fn from_file(file: File, is_compressed: bool) -> io::Result<Self> {
+        let bytes_read = Arc::new(AtomicU64::new(0));
         let file_size = Some(file.metadata()?.len());
         let mut file = BufReader::with_capacity(
             256 << 10,
@@ -168,8 +162,8 @@ mod tests {
         let expected =
             [("ab\n", 3), ("bb\r\n", 7), ("\n", 8), ("last", 12)].map(|(line, end)| (line.to_owned(), end));
         for path in [plain, gzip, utf16_path] {
-            assert_eq!(lines(&mut Source::open(&path, false).unwrap()), expected);
-            let mut source = Source::open(&path, false).unwrap();
+            assert_eq!(lines(&mut Source::from_file(File::open(&path).unwrap(), false).unwrap()), expected);
+            let mut source = Source::from_file(File::open(&path).unwrap(), false).unwrap();
             source.skip_to(7).unwrap();
             assert_eq!(lines(&mut source), expected[2..]);
         }

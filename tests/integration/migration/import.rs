@@ -7,7 +7,7 @@ use crate::tools::shell::{ShellOutput, import, shell};
 fn import_text(node: &Node, text: &str) -> ShellOutput {
     let path = node.data_root().join("import");
     std::fs::write(&path, text).expect("failed to write the import file");
-    import(node, &path, &["-database", "d"])
+    import(node, &path, &[])
 }
 
 #[test]
@@ -57,7 +57,10 @@ fn import_sets_policies_only_on_new_databases() {
 fn context_comment_after_byte_order_mark_is_recognized() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
-    let run = import_text(&node, "\u{feff}m v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n");
+    let run = import_text(
+        &node,
+        "\u{feff}# CONTEXT-DATABASE: d\nm v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n",
+    );
     assert_eq!(run.status, 0, "{}", run.err);
     assert!(node.client().query("e", "SELECT v FROM m").contains("[[3,3]]"));
 }

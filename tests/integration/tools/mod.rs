@@ -8,5 +8,6 @@ mod inspect;
 pub mod reruns;
 pub mod shell;
 mod shell_delete;
+mod shell_import;
 mod tool_clock;
 mod tool_connections;

@@ -15,7 +15,7 @@ pub struct ShellOutput {
 }
 
 /// Runs the shell against a node, with `input` as its standard input.
-fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> ShellOutput {
+pub fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> ShellOutput {
     let address = node.client().address;
     let (host, port) = address.split_once(':').expect("address has no port");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))

@@ -1,0 +1,129 @@
+//! Sends one request of an import, and decides when its lines may be sent again.
+//!
+//! Lines with timestamps may be sent again before any later line, which leaves the same points. A line
+//! without one would become a second point, so it is sent again only if nothing can have been stored.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tidemark_line_protocol::Precision;
+
+use super::Result;
+use super::batch::Batch;
+use super::report::{RejectedLines, Report};
+use crate::connection::{Connection, RequestError, WriteTarget};
+use crate::failover::is_hang;
+use crate::resend::Resend;
+
+/// Maximum number of attempts per request while the server is overloaded or unreachable.
+const ATTEMPTS_MAX: u32 = 12;
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// What became of the lines of a request.
+pub(crate) enum Delivery {
+    /// All lines are stored, except for these.
+    Stored(RejectedLines),
+    /// Some lines were rejected for this reason, and the server did not say which.
+    Unconfirmed(String),
+    /// The database or retention policy does not exist, or the user may not write to it.
+    BadTarget(String),
+    /// The lines can be sent again in smaller requests.
+    TooLarge,
+}
+
+/// Writes `lines` of `batch`, and calls `before_retry` with the time to wait after a temporary failure. Its
+/// second argument is a note for the user, the first time. Fails if the import must stop.
+pub(crate) fn deliver(
+    connection: &Connection,
+    target: &WriteTarget,
+    batch: &Batch,
+    lines: Range<usize>,
+    before_retry: impl Fn(Duration, Option<String>) -> Result,
+) -> Result<Delivery> {
+    let text = batch.text(lines.clone());
+    let is_repeatable = Resend::for_write(text) != Resend::IfUnsent;
+    let (mut backoff, mut attempts) = (BACKOFF_MIN, 0);
+    loop {
+        // Lines that cannot be repeated are not spent on a server that is down. Failover has its own probe.
+        let needs_ping = !is_repeatable && connection.node_count() == 1;
+        let (failure, may_be_stored) = match needs_ping.then(|| connection.ping()) {
+            Some(Err(failure)) => (failure, false),
+            _ => match connection.write_with_report(target, text) {
+                Ok(()) => return Ok(Delivery::Stored(RejectedLines::new())),
+                Err(failure) => {
+                    let may_be_stored = may_have_stored(&failure);
+                    (failure, may_be_stored)
+                }
+            },
+        };
+        let (mut wait, may_repeat) = (backoff, is_repeatable || !may_be_stored);
+        match &failure {
+            RequestError::Interrupted => return Err(failure.to_string()),
+            RequestError::Unreachable(_) | RequestError::Hung(_) | RequestError::NoNode(_) => {}
+            RequestError::Rejected { status: 429 | 502.., retry_after, .. } => {
+                wait = retry_after.unwrap_or(backoff);
+            }
+            RequestError::Rejected { status: 413, message, .. } if lines.len() == 1 => {
+                return Ok(Delivery::Stored([(0, message.clone())].into()));
+            }
+            RequestError::Rejected { status: 413, .. } if may_repeat => return Ok(Delivery::TooLarge),
+            RequestError::Rejected { status: 413, .. } => {}
+            RequestError::Rejected { status, message, body, .. } => {
+                let lines = Vec::from_iter(lines.map(|index| batch.line(index)));
+                return interpret(*status, message, &Report::parse(body), &lines, target);
+            }
+        }
+        // Another node could get later lines before the hung one executes these.
+        if connection.node_count() > 1 && is_hang(&failure) {
+            return Err(format!("failed to write a batch: {failure}"));
+        }
+        if !may_repeat {
+            return Err(format!(
+                "failed to write a batch: {failure}; lines {} to {} may be stored, and those without a \
+                 timestamp would be stored twice if they were sent again",
+                batch.places[lines.start].first_line,
+                batch.places[lines.end - 1].last_line
+            ));
+        }
+        attempts += 1;
+        if attempts >= ATTEMPTS_MAX {
+            return Err(format!("write failed after {attempts} attempts: {failure}"));
+        }
+        let note = || format!("note: write failed: {failure}; retrying up to {} times", ATTEMPTS_MAX - 1);
+        before_retry(wait.min(BACKOFF_MAX), (attempts == 1).then(note))?;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+/// Returns false only if a failure shows that the request has stored nothing.
+fn may_have_stored(failure: &RequestError) -> bool {
+    match failure {
+        RequestError::NoNode(_) | RequestError::Rejected { status: 429, .. } => false,
+        // InfluxDB and proxies refuse a long body with the standard phrase, before they store any of it.
+        RequestError::Rejected { status: 413, body, .. } if body.contains("Request Entity Too Large") => {
+            false
+        }
+        RequestError::Rejected { body, .. } => Report::parse(body).may_be_stored != Some(false),
+        RequestError::Interrupted | RequestError::Unreachable(_) | RequestError::Hung(_) => true,
+    }
+}
+
+/// Interprets a permanent error.
+fn interpret(
+    status: u16,
+    message: &str,
+    report: &Report,
+    lines: &[&[u8]],
+    target: &WriteTarget,
+) -> Result<Delivery> {
+    if status == 400 && report.is_about_lines(message) {
+        let precision = Precision::from_token(&target.precision).unwrap_or_default();
+        let rejected = report.rejected_lines(message, lines, precision);
+        return Ok(rejected.map_or_else(|| Delivery::Unconfirmed(message.to_owned()), Delivery::Stored));
+    }
+    if matches!(status, 403 | 404) || message.starts_with("retention policy not found") {
+        return Ok(Delivery::BadTarget(message.to_owned()));
+    }
+    Err(format!("failed to write a batch: {message}"))
+}

@@ -1,0 +1,156 @@
+//! Keeps an import in the database that the user has named.
+//!
+//! With `-database` or `-newdb`, a file may name only one database, and `-newdb` replaces that name. Without
+//! them, the file decides.
+
+use tidemark_cli::shell::Flags;
+use tidemark_influxql::{Parameters, Statement, parse_query};
+
+use super::heading::{Content, Heading, Section};
+use super::lines::{Lines, physical_lines};
+use super::resume::Position;
+use crate::statement;
+
+/// The error is the rest of a sentence that starts with "line N".
+type Result<T = ()> = std::result::Result<T, String>;
+
+pub(crate) struct Destination {
+    /// The flags, which are empty if absent.
+    database: String,
+    newdb: String,
+    /// The first database that the file has named.
+    named: Option<String>,
+}
+
+impl Destination {
+    pub(crate) fn new(flags: &Flags) -> Self {
+        Self { database: flags.database.clone(), newdb: flags.newdb.clone(), named: None }
+    }
+
+    /// Returns the database that the user has named, or an empty string.
+    pub(crate) fn name(&self) -> &str {
+        if self.newdb.is_empty() { &self.database } else { &self.newdb }
+    }
+
+    /// Returns whether an interrupted import had this destination.
+    pub(crate) fn continues(&self, position: &Position) -> bool {
+        let names = [self.name(), position.database.as_str()];
+        position.newdb == self.newdb && (names[0] == names[1] || names.contains(&""))
+    }
+
+    /// Checks the lines up to the first that cannot be read, which is left for the import to report.
+    pub(crate) fn check(&mut self, mut lines: Lines, on_progress: impl Fn(u64)) -> Result {
+        /// Lines between two calls of `on_progress`.
+        const PROGRESS_LINES: u64 = 10_000;
+        let (mut section, mut line, mut number) = (Section::default(), Vec::new(), 1_u64);
+        while let Ok(Some(_)) = lines.next(&mut line) {
+            let checked = match section.read(&line) {
+                Content::Heading(Heading::Database(name)) => self.database(&name).map(drop),
+                Content::Statements => self.statements(&String::from_utf8_lossy(&line)).map(drop),
+                Content::Unknown => break,
+                Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),
+            };
+            checked.map_err(|error| format!("line {number} {error}"))?;
+            number += physical_lines(&line);
+            if number.is_multiple_of(PROGRESS_LINES) {
+                on_progress(lines.source().bytes_read());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the database to use where the file has `name`.
+    pub(crate) fn database(&mut self, name: &str) -> Result<String> {
+        if self.name().is_empty() {
+            return Ok(name.to_owned());
+        }
+        if name.is_empty() {
+            return Ok(self.name().to_owned());
+        }
+        match &self.named {
+            Some(first) if first != name => {
+                return Err(format!(
+                    "names a second database, {name:?} after {first:?}: import the file without -database \
+                     and -newdb, or export one database at a time"
+                ));
+            }
+            // The rejects of a redirected import name the new database.
+            None if !self.database.is_empty() && name != self.database && name != self.newdb => {
+                return Err(format!(
+                    "names the database {name:?}, but -database is {:?}: omit -database, and use -newdb if \
+                     the file should go to another database than {name:?}",
+                    self.database
+                ));
+            }
+            _ => self.named = Some(name.to_owned()),
+        }
+        Ok(self.name().to_owned())
+    }
+
+    /// Returns the statements to run for a line of the file.
+    pub(crate) fn statements(&mut self, line: &str) -> Result<Vec<String>> {
+        statement::split(line).map(|text| self.statement(text.trim())).collect()
+    }
+
+    fn statement(&mut self, text: &str) -> Result<String> {
+        // A statement that does not parse is reported and never sent.
+        let parsed = parse_query(text, &Parameters::new()).ok().and_then(|mut query| query.statements.pop());
+        let Some(mut statement) = parsed else { return Ok(text.to_owned()) };
+        let is_redirected = !self.newdb.is_empty();
+        match &mut statement {
+            Statement::CreateDatabase(create) => create.name = self.database(&create.name)?,
+            Statement::CreateRetentionPolicy(create) => create.database = self.database(&create.database)?,
+            Statement::AlterRetentionPolicy(alter) => alter.database = self.database(&alter.database)?,
+            Statement::DropDatabase { name: database }
+            | Statement::RenameRetentionPolicy { database, .. }
+            | Statement::DropRetentionPolicy { database, .. } => *database = self.database(database)?,
+            // A continuous query, a subscription or a user would reach beyond the new database.
+            _ if is_redirected => {
+                return Err("has a statement that -newdb cannot redirect, because it does not define a \
+                            database or a retention policy: remove it from the file"
+                    .to_owned());
+            }
+            Statement::CreateContinuousQuery(create) => _ = self.database(&create.database)?,
+            Statement::CreateSubscription(create) => _ = self.database(&create.database)?,
+            Statement::RenameDatabase { name: database, .. }
+            | Statement::DropContinuousQuery { database, .. }
+            | Statement::DropSubscription { database, .. }
+            | Statement::Grant { database, .. }
+            | Statement::Revoke { database, .. } => _ = self.database(database)?,
+            Statement::Select(select) => {
+                if let Some(database) = select.target.as_ref().and_then(|it| it.measurement.database.as_ref())
+                {
+                    self.database(database)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(if is_redirected { statement.to_string() } else { text.to_owned() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statements_stay_in_the_named_database() {
+        let check = |database: &str, newdb: &str, line: &str, expected: &str| {
+            let mut destination = Destination { database: database.into(), newdb: newdb.into(), named: None };
+            let actual = destination.statements(line).map_or_else(|error| error, |all| all.join("; "));
+            assert!(actual.starts_with(expected), "{line}: {actual}");
+        };
+        let query =
+            "CREATE CONTINUOUS QUERY q ON a BEGIN SELECT max(v) INTO b..m FROM m GROUP BY time(1h) END";
+        check("", "", "create database a; drop database b", "create database a; drop database b");
+        check("a", "", "CREATE USER u WITH PASSWORD 'p'", "CREATE USER u WITH PASSWORD 'p'");
+        check("a", "", query, query);
+        check("b", "", query, "names the database \"a\"");
+        check("a", "", "SELECT v INTO b..m FROM a..m", "names the database \"b\"");
+        check("a", "", "CREATE DATABASE a; DROP DATABASE b", "names a second database");
+        check("", "n", "CREATE DATABASE a; CREATE DATABASE n", "names a second database");
+        check("", "n", query, "has a statement that -newdb cannot redirect");
+        check("a", "n m", "drop retention policy a on a", "DROP RETENTION POLICY a ON \"n m\"");
+        check("a", "n", "CREATE DATABASE n WITH NAME p", "CREATE DATABASE n WITH NAME p");
+    }
+}
