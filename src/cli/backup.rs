@@ -79,6 +79,9 @@ pub struct PruneArgs {
     /// Keep this many of the newest snapshots.
     #[arg(long, value_name = "N")]
     pub keep_last: Option<usize>,
+    /// Keep every snapshot from this long before the newest one, in hours, days or weeks: `36h`, `2d`, `1w`.
+    #[arg(long, value_name = "DURATION")]
+    pub keep_within: Option<String>,
     /// Keep the newest snapshot of each of the last `N` days that have one.
     #[arg(long, value_name = "N")]
     pub keep_daily: Option<usize>,

@@ -100,7 +100,8 @@ pub enum Command {
     /// A snapshot stays if any `-keep` flag selects it. The flags count snapshots separately for
     /// each cluster, database and retention policy that was backed up, and for those with a time range. Days,
     /// weeks and months are in UTC. A snapshot also stays until a newer one that is kept covers its whole
-    /// time range.
+    /// time range. The last one before the drop of a database or retention policy stays for a week, or for
+    /// the days of `-keep-daily` if that is longer.
     #[command(name = "backup prune")]
     BackupPrune(PruneArgs),
     /// Restore a backup into a stopped or running server.

@@ -1,19 +1,24 @@
 //! Decides which snapshots a prune keeps. It performs no I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use chrono::{DateTime, Datelike};
-use tidemark_engine::model::{NodeId, ShardId, TimeRange};
+use chrono::{DateTime, Datelike, NaiveDate};
+use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId, TimeRange};
 
 use crate::repository::coverage::Coverage;
 use crate::repository::loss::{LossRecord, PossibleLoss};
-use crate::repository::scope::Scope;
+use crate::repository::scope::{Scope, policies};
 use crate::repository::snapshot::Snapshot;
 
 const NAME_REUSED: &str =
     "the last one of a renamed or dropped database or policy; remove it with -snapshot if you do not need it";
 const BEFORE_LOSS: &str = "it may have the last copy of lost points";
 const AFTER_LOSS: &str = "it records a loss";
+const AFTER_DROP: &str = "it dates a drop";
+
+/// The least time that a user gets to notice a drop. A week outlasts a weekend and public holidays.
+const DROP_GRACE_NS: i64 = 7 * 86_400 * 1_000_000_000;
 
 /// How many snapshots, days, weeks and months to keep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,6 +27,8 @@ pub(super) struct KeepRules {
     pub daily: usize,
     pub weekly: usize,
     pub monthly: usize,
+    /// Snapshots that are less than this many nanoseconds older than the newest one are all kept.
+    pub within_ns: i64,
 }
 
 /// What the rules need to know about a snapshot.
@@ -36,7 +43,11 @@ pub(super) struct Candidate {
     pub shards: Vec<(ShardId, bool)>,
     pub loss: Option<LossRecord>,
     pub nodes: Vec<NodeId>,
+    /// The qualified name of each retention policy.
+    pub policies: BTreeMap<RetentionPolicyId, String>,
 }
+
+pub(super) type Reasons = Vec<Cow<'static, str>>;
 
 /// A possible loss of data on the server. Snapshots are given by their positions.
 pub(super) struct Loss<'a> {
@@ -59,6 +70,9 @@ impl From<&Snapshot> for Candidate {
             shards: shards.filter_map(|(id, it)| Some((*id, it.as_ref().ok()?.has_lost_files))).collect(),
             loss: snapshot.loss.clone(),
             nodes: snapshot.meta.nodes.iter().map(|node| node.id).collect(),
+            policies: policies(&snapshot.meta)
+                .map(|(database, policy)| (policy.id, format!("{}.{}", database.name, policy.name)))
+                .collect(),
         }
     }
 }
@@ -71,6 +85,15 @@ enum Subject<'a> {
 }
 
 impl Candidate {
+    fn date(&self) -> NaiveDate {
+        DateTime::from_timestamp_nanos(self.time).date_naive()
+    }
+
+    /// Returns the nanoseconds until a `newer` snapshot. One that is dated after `now` adds no time.
+    fn age_at(&self, newer: &Self, now: i64) -> i64 {
+        newer.time.min(now).saturating_sub(self.time)
+    }
+
     fn latest_loss(&self) -> Option<&PossibleLoss> {
         self.loss.as_ref()?.latest.as_ref()
     }
@@ -105,10 +128,10 @@ impl Candidate {
 }
 
 /// Returns the reasons to keep each snapshot. One without a reason may be removed. Snapshots are given oldest
-/// first.
-pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<Vec<&'static str>> {
+/// first. `now` is in Unix nanoseconds, and can only keep more of them.
+pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules, now: i64) -> Vec<Reasons> {
     // Each rule maps a snapshot's position to its period.
-    let date = |at: usize| DateTime::from_timestamp_nanos(snapshots[at].time).date_naive();
+    let date = |at: usize| snapshots[at].date();
     let periods: [(&str, usize, &dyn Fn(usize) -> (i32, u32)); 4] = [
         ("last", rules.last, &|at| (0, at as u32)),
         ("daily", rules.daily, &|at| (date(at).year(), date(at).ordinal())),
@@ -116,7 +139,7 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
         ("monthly", rules.monthly, &|at| (date(at).year(), date(at).month())),
     ];
     let series = Vec::from_iter(snapshots.iter().map(|it| it.series(snapshots)));
-    let mut reasons = vec![Vec::new(); snapshots.len()];
+    let mut reasons = vec![Reasons::new(); snapshots.len()];
     for (at, snapshot) in snapshots.iter().enumerate().rev() {
         let newer = || at + 1..snapshots.len();
         // An incomplete snapshot ages like any other, but never displaces a complete one.
@@ -124,29 +147,71 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
             series[other] == series[at] && (snapshots[other].is_complete || !snapshot.is_complete)
         };
         for (name, count, period) in periods {
-            let kept = newer().filter(|it| reasons[*it].contains(&name) && displaces(*it));
+            let kept = newer().filter(|it| reasons[*it].contains(&name.into()) && displaces(*it));
             let kept: HashSet<_> = kept.map(period).collect();
             if kept.len() < count && !kept.contains(&period(at)) {
-                reasons[at].push(name);
+                reasons[at].push(name.into());
             }
+        }
+        let newest = newer().rfind(|it| displaces(*it)).map_or(snapshot, |it| &snapshots[it]);
+        if rules.within_ns > 0 && snapshot.age_at(newest, now) < rules.within_ns {
+            reasons[at].push("within".into());
         }
         let is_superseded = newer().any(|it| !reasons[it].is_empty() && snapshots[it].supersedes(snapshot));
         if reasons[at].is_empty() && !is_superseded {
             let is_last = !newer()
                 .any(|it| series[it] == series[at] && snapshots[it].coverage.includes(&snapshot.coverage));
-            reasons[at].push(if is_last { NAME_REUSED } else { "no newer complete snapshot covers it" });
+            let reason = if is_last { NAME_REUSED } else { "no newer complete snapshot covers it" };
+            reasons[at].push(reason.into());
+        }
+        if let Some((names, after)) = recent_drop(snapshots, at, &reasons, rules, now) {
+            // Without that snapshot, each prune would take the drop for a more recent one.
+            if reasons[at].is_empty() && reasons[after].is_empty() {
+                reasons[after].push(AFTER_DROP.into());
+            }
+            reasons[at].push(format!("the last one before the drop of {names}").into());
         }
     }
     for Loss { before, after, .. } in losses(snapshots) {
         // A snapshot of release b23b4cde may be the only evidence.
         let evidence = snapshots[after].loss.is_none().then_some((after, AFTER_LOSS));
         for (at, reason) in before.into_iter().map(|at| (at, BEFORE_LOSS)).chain(evidence) {
-            if !reasons[at].contains(&reason) {
-                reasons[at].push(reason);
+            if !reasons[at].contains(&reason.into()) {
+                reasons[at].push(reason.into());
             }
         }
     }
     reasons
+}
+
+/// Returns the names of the recently dropped retention policies whose last copy is in the snapshot at
+/// position `at`, and the position of the first snapshot that proves their drop. `reasons` must be known for
+/// all newer snapshots.
+///
+/// A drop is recent for [`DROP_GRACE_NS`], and until its day has left the daily rule. That rule counts days
+/// with a snapshot, so neither a step of the clock nor a pause of the backups shortens it by more than one.
+fn recent_drop(
+    snapshots: &[Candidate],
+    at: usize,
+    reasons: &[Reasons],
+    rules: KeepRules,
+    now: i64,
+) -> Option<(String, usize)> {
+    let mut dropped = Vec::from_iter(&snapshots[at].policies);
+    let successors = (at + 1..snapshots.len()).filter(|it| snapshots[*it].supersedes(&snapshots[at]));
+    for kept in successors.clone().filter(|it| !reasons[*it].is_empty()) {
+        dropped.retain(|(id, _)| !snapshots[kept].policies.contains_key(id));
+    }
+    if dropped.is_empty() {
+        return None;
+    }
+    let has_any = |it: &usize| dropped.iter().any(|(id, _)| snapshots[*it].policies.contains_key(id));
+    let since = Vec::from_iter(successors.skip_while(has_any));
+    let (first, last) = (*since.first()?, *since.last()?);
+    let days = HashSet::<_>::from_iter(since.iter().map(|it| snapshots[*it].date()));
+    let is_recent =
+        days.len() <= rules.daily || snapshots[first].age_at(&snapshots[last], now) < DROP_GRACE_NS;
+    is_recent.then(|| (Vec::from_iter(dropped.iter().map(|(_, name)| name.as_str())).join(" and "), first))
 }
 
 /// Returns the recorded losses that an earlier snapshot may make up for.
@@ -187,6 +252,8 @@ mod tests {
     use crate::common::units::parse_time;
     use crate::repository::fixtures::snapshot;
 
+    const HOUR_NS: i64 = 3_600 * 1_000_000_000;
+
     fn on(date: &str) -> Candidate {
         let time = parse_time("time", &format!("{date}:00:00Z")).unwrap();
         Candidate {
@@ -198,13 +265,19 @@ mod tests {
             shards: vec![(ShardId(1), false)],
             loss: Some(LossRecord::default()),
             nodes: Vec::new(),
+            policies: BTreeMap::new(),
         }
     }
 
     /// `expected` has a `k` for each snapshot that is kept, and a `-` for each other.
     #[track_caller]
     fn check(snapshots: &[Candidate], [last, daily, weekly, monthly]: [usize; 4], expected: &str) {
-        let reasons = reasons_to_keep(snapshots, KeepRules { last, daily, weekly, monthly });
+        check_rules(snapshots, KeepRules { last, daily, weekly, monthly, within_ns: 0 }, i64::MAX, expected);
+    }
+
+    #[track_caller]
+    fn check_rules(snapshots: &[Candidate], rules: KeepRules, now: i64, expected: &str) {
+        let reasons = reasons_to_keep(snapshots, rules, now);
         assert_eq!(
             reasons.iter().map(|it| if it.is_empty() { '-' } else { 'k' }).collect::<String>(),
             expected
@@ -302,7 +375,75 @@ mod tests {
     fn wider_snapshot_proves_a_drop() {
         check_last(1, &["*.* a1", "*.* a2"], "-k");
         check_last(1, &["a.* a1", "*.* a2", "a.* a2"], "-kk");
-        check_last(1, &["a.r a1.r2", "a.* a1.r3", "a.r a1.r3"], "-kk");
+        check_last(1, &["a.r a1.r2", "a.* a1.r3", "a.r a1.r3"], "kkk");
+    }
+
+    /// Parses a [`snapshot`] that was made this many hours after 1970.
+    fn at_hour(hour: i64, text: &str) -> Candidate {
+        Candidate { time: hour * HOUR_NS, ..Candidate::from(&snapshot(text)) }
+    }
+
+    #[test]
+    fn within_keeps_every_snapshot_near_the_newest_of_its_series() {
+        let check = |snapshots: &[Candidate], now, expected| {
+            let rules = KeepRules { within_ns: 48 * HOUR_NS, ..KeepRules::default() };
+            check_rules(snapshots, rules, now * HOUR_NS, expected);
+        };
+        let full = |hour| at_hour(hour, "*.* a1");
+        check(&[0, 1, 2, 49].map(full), 9_000, "--kk");
+        check(&[0, 48, 49, 9_000].map(full), 50, "-kkk");
+        check(&[full(0), full(1), at_hour(100, "a.* a1")], 100, "kkk");
+        check(&[full(0), full(1), Candidate { cluster_id: 2, ..full(100) }], 100, "kkk");
+        check(&[full(0), full(1), Candidate { is_complete: false, ..full(100) }], 100, "kkk");
+    }
+
+    #[test]
+    fn last_snapshot_before_a_drop_is_kept_with_the_first_after_it() {
+        let (both, one) = ("*.* a1.r2 b3.r4", "*.* a1.r2");
+        check_last(1, &[both, both, one, one, one], "-kk-k");
+        check_last(1, &["*.* a1.r2", "*.* a3.r4"], "kk");
+        check_last(1, &["a.* a1.r2.s3", "a.* a1.r2.s4"], "kk");
+        check_last(1, &["*.* a1.r2", "*.* b1.s2"], "-k");
+        check_last(1, &[both, both, one, one, "*.*"], "-kkkk");
+        check_last(1, &["b.* b3.r4", both, "b.* b3.r4", one], "-kkk");
+    }
+
+    #[test]
+    fn only_a_full_copy_replaces_the_last_one_before_a_drop() {
+        let [before, after] = ["*.* a1.r2", "*.*"].map(|it| at_hour(1, it));
+        for other in [
+            Candidate { is_complete: false, ..before.clone() },
+            Candidate { cluster_id: 2, ..before.clone() },
+            Candidate { scope: Scope { time: TimeRange::new(0, 1), ..Scope::ALL }, ..before.clone() },
+        ] {
+            check(&[before.clone(), other, after.clone()], [1, 0, 0, 0], "kkk");
+        }
+    }
+
+    #[test]
+    fn drop_is_forgotten_after_a_week_and_the_daily_period() {
+        // Backs up and prunes at each of the `hours`. Returns when the snapshot before the drop is removed.
+        let removed_at = |[last, daily]: [usize; 2], hours: &[i64]| {
+            let mut snapshots = vec![at_hour(0, "*.* a1.r2")];
+            hours.iter().copied().find(|hour| {
+                snapshots.push(at_hour(*hour, "*.*"));
+                let rules = KeepRules { last, daily, ..KeepRules::default() };
+                let mut reasons = reasons_to_keep(&snapshots, rules, i64::MAX).into_iter();
+                snapshots.retain(|_| reasons.next().is_some_and(|it| !it.is_empty()));
+                assert!(snapshots.len() <= last + daily + 2);
+                snapshots[0].policies.is_empty()
+            })
+        };
+        let hourly = Vec::from_iter(1..1_000);
+        assert_eq!(removed_at([1, 0], &hourly), Some(1 + 7 * 24));
+        assert_eq!(removed_at([0, 7], &hourly), Some(1 + 7 * 24));
+        assert_eq!(removed_at([0, 30], &hourly), Some(30 * 24));
+        // The week begins with the first backup after a pause.
+        assert_eq!(removed_at([1, 0], &hourly[499..]), Some(500 + 7 * 24));
+        // The clock steps ahead by a year.
+        assert_eq!(removed_at([0, 7], &[1, 8_760, 8_761, 8_784]), None);
+        // The clock is a year behind for one backup.
+        assert_eq!(removed_at([1, 0], &[-8_760, 1, 2]), None);
     }
 
     #[test]

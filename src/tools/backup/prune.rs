@@ -10,7 +10,8 @@ use tidemark_cli::server::PruneArgs;
 
 use super::keep::{Candidate, KeepRules, Loss, loss_after, losses, reasons_to_keep};
 use crate::Result;
-use crate::common::units::format_size;
+use crate::common::server_clock::ServerClock;
+use crate::common::units::{format_size, parse_period};
 use crate::repository::files::{FILES_DIR, is_file_key, is_part_key, verify_file};
 use crate::repository::{Entry, Repository, legacy};
 use crate::storage::{Access, Object};
@@ -126,14 +127,16 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
 fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
     let counts = [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly];
     let [last, daily, weekly, monthly] = counts.map(Option::unwrap_or_default);
-    let (rules, has_rules) = (KeepRules { last, daily, weekly, monthly }, counts.iter().any(Option::is_some));
+    let within_ns = args.keep_within.as_ref().map_or(Ok(0), |text| parse_period("keep-within", text))?;
+    let rules = KeepRules { last, daily, weekly, monthly, within_ns };
+    let has_rules = counts.iter().any(Option::is_some) || args.keep_within.is_some();
     if has_rules && args.snapshot.is_some() {
         Err("-snapshot cannot be used with the -keep flags".to_owned())
     } else if !has_rules && (args.snapshot.is_some() || args.delete_unlisted) {
         Ok(None)
     } else if rules == KeepRules::default() {
-        Err("nothing would be kept; give -keep-last, -keep-daily, -keep-weekly or -keep-monthly with a \
-             number above 0, or -snapshot"
+        Err("nothing would be kept; give -keep-last, -keep-within, -keep-daily, -keep-weekly or \
+             -keep-monthly with a value above 0, or -snapshot"
             .to_owned())
     } else {
         Ok(Some(rules))
@@ -216,9 +219,10 @@ fn select_by_rules(
         names.push(snapshot.describe());
         candidates.push(Candidate::from(&snapshot));
     }
-    verify_last_copies(repository, entries, &mut candidates, rules)?;
+    let now = ServerClock::local().now_ns();
+    verify_last_copies(repository, entries, &mut candidates, rules, now)?;
     let mut removed = Vec::new();
-    for ((entry, name), reasons) in entries.iter().zip(names).zip(reasons_to_keep(&candidates, rules)) {
+    for ((entry, name), reasons) in entries.iter().zip(names).zip(reasons_to_keep(&candidates, rules, now)) {
         if reasons.is_empty() {
             outln!("{verb} {name}");
             removed.push(entry.clone());
@@ -246,10 +250,11 @@ fn verify_last_copies(
     entries: &[Entry],
     candidates: &mut [Candidate],
     rules: KeepRules,
+    now: i64,
 ) -> Result<()> {
     let mut verified = HashSet::new();
     loop {
-        let reasons = reasons_to_keep(candidates, rules);
+        let reasons = reasons_to_keep(candidates, rules, now);
         let displaces = |at: &usize| {
             (0..*at)
                 .any(|it| reasons[it].is_empty() && candidates[it].cluster_id == candidates[*at].cluster_id)

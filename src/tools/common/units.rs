@@ -1,4 +1,4 @@
-//! Formats sizes, durations and times, and parses times.
+//! Formats sizes, durations and times, and parses times and periods.
 
 use std::time::Duration;
 
@@ -37,4 +37,34 @@ pub(crate) fn parse_time(name: &str, text: &str) -> Result<i64> {
     time.ok_or_else(|| {
         format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}")
     })
+}
+
+/// Parses the value of the flag `name`, such as `36h` or `1w2d`, to nanoseconds. The unit `m` is refused,
+/// because it means minutes in InfluxQL and months in other backup tools.
+pub(crate) fn parse_period(name: &str, text: &str) -> Result<i64> {
+    let mut parts = text.split_inclusive(|c: char| !c.is_ascii_digit());
+    let total = parts.try_fold(0, |total: i64, part| {
+        let (count, hours) = [('h', 1), ('d', 24), ('w', 7 * 24)]
+            .into_iter()
+            .find_map(|it| Some((part.strip_suffix(it.0)?, it.1)))?;
+        total.checked_add(count.parse::<i64>().ok()?.checked_mul(hours * 3_600 * 1_000_000_000)?)
+    });
+    total.filter(|_| !text.is_empty()).ok_or_else(|| {
+        format!("invalid duration for -{name} (expected hours, days or weeks, as in 36h, 2d or 1w): {text}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_period;
+
+    #[test]
+    fn periods_are_hours_days_or_weeks() {
+        for (text, hours) in [("36h", 36), ("2d", 48), ("1w1d1h", 193), ("0d", 0)] {
+            assert_eq!(parse_period("flag", text), Ok(hours * 3_600 * 1_000_000_000), "{text}");
+        }
+        for text in ["", "2", "d", "6m", "1y", "-1d", "1.5d", "2d ", "1µ", "99999999999w"] {
+            assert!(parse_period("flag", text).is_err(), "{text}");
+        }
+    }
 }

@@ -8,13 +8,13 @@ use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, path_str};
 use crate::tools::foreign_files::{assert_unchanged, create_user_file};
 
-/// Returns two snapshots. They share the file of `d`, and only the first has the file of `dropped`.
+/// Returns two snapshots. They share the file of `d`, and only the first has the file of `emptied`.
 fn two_snapshots() -> (Node, Repository, [String; 2]) {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
-    execute(&node, "CREATE DATABASE dropped");
-    write(&node, "dropped", &["m v=2 2"]);
+    execute(&node, "CREATE DATABASE emptied");
+    write(&node, "emptied", &["m v=2 2"]);
     let first = repository.snapshot(&node, "");
-    execute(&node, "DROP DATABASE dropped");
+    execute(&node, "DROP SHARD 2");
     let second = repository.snapshot(&node, "");
     (node, repository, [first, second])
 }
@@ -49,7 +49,7 @@ fn prune_removes_only_its_own_unneeded_files() {
     assert_eq!(repository.ids(), [second]);
     assert_eq!([shared.exists(), unneeded.exists()], [true, false]);
     user_files.iter().for_each(|path| assert_unchanged(path));
-    repository.restore(&node, "-newdb e").succeeds();
+    repository.restore(&node, "-db d -newdb e").succeeds();
     assert_points(&node, "e", &["m v=1 1"]);
 }
 
@@ -129,12 +129,59 @@ fn prune_keeps_the_newest_snapshot_of_each_scope() {
 }
 
 #[test]
+fn prune_keeps_the_last_snapshot_before_a_drop() {
+    for (statement, rules) in [
+        ("DROP DATABASE d", "-keep-daily 7 -keep-weekly 4 -keep-monthly 6"),
+        ("DROP DATABASE d; CREATE DATABASE d", "-keep-last 1"),
+        ("DROP RETENTION POLICY autogen ON d", "-keep-monthly 1"),
+    ] {
+        let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+        let before = repository.snapshot(&node, "");
+        execute(&node, statement);
+        for _ in 0..3 {
+            repository.snapshot(&node, "");
+            let run = repository.run(&format!("backup prune {rules}")).succeeds();
+            run.prints(&format!("keep snapshot {before}"))
+                .prints("the last one before the drop of d.autogen");
+        }
+        repository.restore(&node, "-database d").succeeds();
+        assert_points(&node, "d", &["m v=1 1"]);
+    }
+}
+
+#[test]
+fn restore_names_the_kept_snapshot_if_a_client_has_created_the_database_again() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let before = repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    write(&node, "d", &["m v=2 2"]);
+    repository.snapshot(&node, "");
+    repository.run("backup prune -keep-daily 7").succeeds();
+    repository.restore(&node, "-database d").succeeds().prints(&format!("-snapshot {before}"));
+    repository.restore(&node, &format!("-database d -snapshot {before}")).succeeds();
+    assert_points(&node, "d", &["m v=1 1", "m v=2 2"]);
+}
+
+#[test]
+fn keep_within_keeps_the_snapshot_before_a_delete() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let before = repository.snapshot(&node, "");
+    execute(&node, "DELETE FROM m");
+    let after = repository.snapshot(&node, "");
+    repository.run("backup prune -keep-within 2d").succeeds().prints("): within");
+    assert_eq!(repository.ids(), [before, after]);
+}
+
+#[test]
 fn prune_refuses_without_a_valid_rule() {
     let (_node, repository, [first, _]) = two_snapshots();
     let before = repository.tree();
     for (flags, expected) in [
         ("", "nothing would be kept"),
         ("-keep-last 0", "nothing would be kept"),
+        ("-keep-within 0d", "nothing would be kept"),
+        ("-keep-last 1 -keep-within 6m", "expected hours, days or weeks"),
+        (&format!("-keep-within 1d -snapshot {first}"), "cannot be used with"),
         ("-keep-last 0 -delete-unlisted", "nothing would be kept"),
         (&format!("-keep-last 1 -snapshot {first}"), "cannot be used with"),
         (&format!("-snapshot {}", &first[..1]), "has no snapshot"),

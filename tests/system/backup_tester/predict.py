@@ -77,7 +77,10 @@ def backup(source: State, groups: list[Group], scope: Scope) -> State:
 
 
 def keep_last(snapshots: list[Snapshot], count: int) -> list[Snapshot]:
-    """Returns the snapshots that `prune -keep-last` keeps without a loss. Both lists are oldest first."""
+    """Returns the snapshots that `prune -keep-last` keeps without a loss. Both lists are oldest first.
+
+    A sequence is short, so every drop is recent.
+    """
 
     def counted_as(snapshot: Snapshot) -> tuple[str, str | None, str | None, bool]:
         scope = snapshot.scope
@@ -90,10 +93,15 @@ def keep_last(snapshots: list[Snapshot], count: int) -> list[Snapshot]:
         rivals = [newer for newer in counted if newer.is_complete() or not snapshot.is_complete()]
         if sum(counted_as(newer) == counted_as(snapshot) for newer in rivals) < count:
             counted.append(snapshot)
-        elif any(newer.supersedes(snapshot) for newer in kept):
-            continue
-        kept.insert(0, snapshot)
-    return kept
+        elif successors := [newer for newer in kept if newer.supersedes(snapshot)]:
+            dropped = snapshot.selected("policy").difference(*(it.selected("policy") for it in successors))
+            if not dropped:
+                continue
+            # The first snapshot that proves the drop stays too.
+            later = (it for it in snapshots[snapshots.index(snapshot) + 1 :] if it.supersedes(snapshot))
+            kept.append(next(it for it in later if dropped.isdisjoint(it.selected("policy"))))
+        kept.append(snapshot)
+    return [it for it in snapshots if it in kept]
 
 
 def last_copies(snapshots: list[tuple[Snapshot, set[Point]]], lost: set[Point]) -> Points:
