@@ -10,8 +10,9 @@ use crate::migration::import_schema_changes::import;
 use crate::migration::import_sources::{Format, create_source, metadata};
 use crate::support::points::{execute, node_with, write};
 use crate::support::repository::Repository;
-use crate::support::{Node, wait_until};
+use crate::support::{Node, free_port, wait_until};
 
+const DISABLED: &str = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false\n";
 const SUM: &str = "SELECT sum(v) AS v INTO n FROM live GROUP BY time(1h), host";
 
 /// Returns a backup with these names and statements of queries, and the hour in whose middle it was made. The
@@ -188,6 +189,40 @@ fn stopped_server_computes_the_windows_when_it_starts() {
     backup.restore_stopped(&node, "").succeeds();
     node.restart();
     node.client().query_until("d", "SELECT sum(v) FROM n", ",109]]");
+}
+
+#[test]
+fn windows_stay_pending_until_continuous_queries_are_enabled() {
+    for is_import in [false, true] {
+        let (mut node, backup, _) = old_backup(&[("q", SUM)]);
+        node.stop();
+        let enabled = std::mem::replace(&mut node.configuration, DISABLED.to_owned());
+        node.restart();
+        let run = match is_import {
+            true => {
+                import(&backup, &node, "").succeeds();
+                import(&backup, &node, "-finish")
+            }
+            false => backup.restore(&node, ""),
+        };
+        run.succeeds().prints("the missed windows of 1 queries stay pending");
+        node.stop();
+        node.configuration = enabled;
+        node.restart();
+        node.client().query_until("d", "SELECT sum(v) FROM n", ",10]]");
+    }
+}
+
+#[test]
+fn setting_of_the_leader_decides_whether_windows_stay_pending() {
+    let (_source, backup, _) = old_backup(&[("q", SUM)]);
+    let member = |join: &str, configuration| {
+        Node::start_member_at("127.0.0.1", free_port(), join, configuration, |_| {})
+    };
+    // The first of two nodes is the only voter.
+    let leader = member("", DISABLED);
+    let follower = member(&leader.bind_address, "[engine]\ncores = 1");
+    backup.restore(&follower, "").succeeds().prints("stay pending");
 }
 
 #[test]
