@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tidemark_cli::errln;
 use tidemark_cli::server::{RestoreArgs, SubscriptionChoice};
 
 use crate::common::admin_client::AdminClient;
@@ -13,17 +14,17 @@ use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 use crate::{Result, failed_to};
 
-/// Fails if nothing names a target.
+/// Prints a note if nothing names a target.
 pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
     if !args.host.is_empty() || (args.portable || args.online) && args.config.is_none() {
         return Target::running(&args.host, &args.login);
     }
     let target = Target::stopped(args.config.as_ref())?;
     if target.is_unnamed() {
-        return Err(format!(
-            "no target: add -host {DEFAULT_HOST} for a running server, or -config FILE for a stopped one; to \
-             restore into {target}, create that directory first"
-        ));
+        errln!(
+            "note: without -host or -config, the target is {target}; for a running server, add -host \
+             {DEFAULT_HOST}"
+        );
     }
     Ok(target)
 }

@@ -27,9 +27,6 @@ use super::{Result, failed_to};
 pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
     require_empty(&args.dir)?;
     match &args.backup {
-        Some(_) if args.config.is_some() => {
-            Err("-backup and -config both name a source; give only one".to_owned())
-        }
         Some(backup) => export_backup(backup, args),
         None if args.choice != SnapshotChoice::default() => {
             Err("the flags that choose a snapshot require -backup".to_owned())
@@ -89,6 +86,7 @@ fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
     let selected = Selected::new(repository, &args.choice, &request, &|_| false, TempDir::new()?.path())?;
     let meta = combine::with_groups(&selected)?;
     selected.describe(&mut plan);
+    plan.extend(Line::Note, args.config.as_ref().map(|_| "-config is not used with -backup".to_owned()));
     for (group, snapshot, shard) in selected.shards(&meta) {
         plan.extend(
             Line::Missing,

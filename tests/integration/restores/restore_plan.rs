@@ -77,6 +77,7 @@ fn export_and_inspect_combine_snapshots_as_restore_does() {
         |flags: &str| Run::of(repository.command(&format!("export-influxdb {flags} -backup")).arg(&out));
 
     export("-dry-run").succeeds().prints("create: retention policy d.autogen, with 3 shard groups");
+    export("-dry-run -config unused").succeeds().prints("-config is not used");
     assert!(!out.exists());
     export("").succeeds().prints("d.autogen: 3 values").prints("e.autogen: 1 values");
     repository.run("inspect export").succeeds().prints("m v=2 ").prints("n v=3 ").prints("m v=4 ");
@@ -91,7 +92,10 @@ fn subscriptions_are_created_in_another_cluster_only_on_request() {
     repository.snapshot(&live, "");
     let has_subscription = |node: &Node| execute(node, "SHOW SUBSCRIPTIONS").contains("127.0.0.1:9");
 
-    let run = repository.restore(&test, "").fails_with("MISSING: subscription s of d.autogen to 127.0.0.1:9");
+    let run = repository
+        .restore(&test, "")
+        .succeeds()
+        .prints("left out: subscription s of d.autogen to 127.0.0.1:9");
     assert!(!run.prints("-subscriptions create").text.contains("secret"));
     assert_points(&test, "d", &["m v=1 1"]);
     repository.restore(&test, "-subscriptions skip").succeeds().prints("left out: subscription s");
@@ -105,7 +109,7 @@ fn subscriptions_are_created_in_another_cluster_only_on_request() {
 }
 
 #[test]
-fn restore_without_a_named_target_changes_nothing() {
+fn empty_name_is_refused_and_the_default_target_is_named() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
     repository.snapshot(&node, "");
     execute(&node, "DROP MEASUREMENT m");
@@ -122,10 +126,9 @@ fn restore_without_a_named_target_changes_nothing() {
     let restore = || Run::of(repository.command("restore -dry-run").env("HOME", repository.sibling("home")));
     // The machine's own configuration would name a target.
     if !fs::exists("/etc/tidemark/tidemark.conf").unwrap_or(true) {
-        restore().fails_with("no target: add -host");
+        let target = format!("target: a new server in {}", data.display());
+        restore().succeeds().prints(&target).prints("for a running server, add -host");
         assert!(!data.exists());
-        fs::create_dir(&data).expect("failed to create the directory");
-        restore().succeeds().prints(&format!("target: a new server in {}", data.display()));
     }
 }
 
