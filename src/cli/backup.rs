@@ -45,8 +45,7 @@ pub struct BackupArgs {
     /// Limit the download to this many bytes per second, for example `50m`.
     #[arg(long, value_name = "SIZE", default_value = "")]
     pub rate: String,
-    /// Start a new repository although an earlier one at this path has vanished, as if its disk were not
-    /// mounted.
+    /// Start a new repository although the disk that held earlier ones at this path is not mounted.
     #[arg(long)]
     pub init: bool,
 }

@@ -9,6 +9,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use tidemark_cli::errln;
 use tidemark_meta::RepositoryPlace;
 use tidemark_meta::directory_kind::is_backup;
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,7 +19,7 @@ use crate::repository::location::resolve;
 use crate::{Result, storage};
 
 /// Fails if a backup would start a repository at a `location` that looks remote or, without `init`, in a
-/// place that has changed since it became `known`. Returns the places to record after the backup.
+/// `known` place whose disk is not mounted. Returns the places to record after the backup.
 pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> Result<Vec<RepositoryPlace>> {
     if storage::open(location)?.local_path("").is_none() {
         return Ok(Vec::new());
@@ -31,27 +32,33 @@ pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> R
         ));
     }
     let host = fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
-    let hash = |dir: &Path| xxh3_64(&[&host, dir.as_os_str().as_encoded_bytes()].concat());
+    let hash = |dir: &Path| hash(&host, dir);
     let is_accepted = init || is_backup(&path) || portable::last_time(&path).is_some();
     let mut places = Vec::new();
     for dir in path.ancestors() {
         let place = RepositoryPlace { path: hash(dir), mount_point: hash(mount_point(dir)) };
         let (earlier, is_parent) =
             (known.iter().find(|it| it.path == place.path), Some(dir) == path.parent());
-        let has_changed = earlier.is_some_and(|earlier| *earlier != place || is_parent && !dir.exists());
-        if has_changed && !is_accepted {
-            let change = if dir.exists() { "is now on another file system" } else { "no longer exists" };
-            return Err(format!(
-                "{name} has no backups, and {}, which held earlier ones, {change}; mount its disk, or add \
-                 -init to start a new one here",
-                dir.display()
-            ));
+        if let Some(earlier) = earlier.filter(|_| !is_accepted) {
+            let shown = dir.display();
+            if !dir.ancestors().any(|it| hash(mount_point(it)) == earlier.mount_point) {
+                return Err(format!(
+                    "{name} has no backups, and the disk of {shown}, which held earlier ones, is not \
+                     mounted; mount it, or add -init to start a new repository here"
+                ));
+            } else if is_parent && (*earlier != place || !dir.exists()) {
+                errln!("note: {shown} no longer holds the earlier backups; starting a new one in {name}");
+            }
         }
-        if has_changed || earlier.is_none() && (is_parent || dir == mount_point(&path)) {
+        if earlier.map_or(is_parent || dir == mount_point(&path), |earlier| *earlier != place) {
             places.push(place);
         }
     }
     Ok(places)
+}
+
+fn hash(host: &[u8], dir: &Path) -> u64 {
+    xxh3_64(&[host, dir.as_os_str().as_encoded_bytes()].concat())
 }
 
 /// Returns the mount point of the file system on which `dir` is, or would be created.
@@ -70,7 +77,27 @@ fn looks_remote(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::looks_remote;
+    use super::*;
+
+    #[test]
+    fn new_repository_needs_init_only_if_its_earlier_disk_is_not_mounted() {
+        let temp = tempfile::tempdir().unwrap();
+        let disk = resolve(temp.path()).unwrap();
+        let (parent, host) =
+            (disk.join("backups"), fs::read("/proc/sys/kernel/hostname").unwrap_or_default());
+        let check = |earlier_mount_point: &Path, init| {
+            let known =
+                RepositoryPlace { path: hash(&host, &parent), mount_point: hash(&host, earlier_mount_point) };
+            check(&parent.join("monday"), &[known], init)
+        };
+        assert!(check(&disk, false).is_err_and(|error| error.contains("is not mounted")));
+        assert!(
+            check(&disk, true).is_ok_and(|places| places.iter().any(|it| it.path == hash(&host, &parent)))
+        );
+        // The directory was deleted, or a disk has been mounted over it since.
+        assert!(check(mount_point(&disk), false).is_ok());
+        assert!(check(Path::new("/"), false).is_ok());
+    }
 
     #[test]
     fn remote_locations_differ_from_local_names() {

@@ -6,7 +6,7 @@ use crate::support::points::node_with;
 use crate::support::repository::{Repository, Run};
 
 #[test]
-fn new_repository_needs_init_if_the_parent_of_earlier_ones_has_vanished() {
+fn new_repository_is_noted_if_the_parent_of_earlier_ones_was_deleted() {
     let (node, mut repository) = (node_with(&["m v=1 1"]), Repository::new());
     for (flags, parent) in [("", "native/backups"), ("-portable", "portable/backups")] {
         let parent = repository.sibling(parent);
@@ -15,13 +15,11 @@ fn new_repository_needs_init_if_the_parent_of_earlier_ones_has_vanished() {
         fs::remove_dir_all(&repository.path).expect("failed to remove the repository");
         repository.backup(&node, flags).succeeds();
 
-        fs::remove_dir_all(&parent).expect("failed to remove the directory");
         for name in ["monday", "tuesday"] {
+            fs::remove_dir_all(&parent).expect("failed to remove the directory");
             repository.path = parent.join(name);
-            repository.backup(&node, flags).fails_with("no longer exists").prints("-init");
-            assert!(!parent.exists());
+            repository.backup(&node, flags).succeeds().prints("no longer holds the earlier backups");
         }
-        repository.backup(&node, &format!("{flags} -init")).succeeds();
     }
 }
 

@@ -9,7 +9,7 @@ from . import observe, predict
 from .changes import Journal, NotApplicable, Site, pick
 from .model import DAY, HOUR, START, Point, Scope, Snapshot, Violation
 from .repository import Repository
-from .tools import REPOSITORY, Tools, random_interruption, scope_flags
+from .tools import Tools, random_interruption, scope_flags
 
 # Some of these ranges cover others, which matters to prune. No bound is on the edge of a shard group.
 EARLY, LATE = START + 3 * DAY + HOUR, START + 8 * DAY + HOUR
@@ -25,8 +25,6 @@ class Backups:
         self._tools = tools
         self._random = random
         self._journal = journal
-        # Whether the cluster is certain to remember where the repository is.
-        self._is_remembered = False
 
     def steps(self) -> dict[Callable[[], None], float]:
         """Returns the steps with their weights."""
@@ -92,7 +90,6 @@ class Backups:
             raise Violation(f"the new snapshot has the corrupt files {reused}")
         corrupt = self._check_reported(result.lines("CORRUPT"))
         result.expect(1 if shortfalls or corrupt else 0)
-        self._is_remembered |= result.status == 0 and not result.was_interrupted
         outcome = "incomplete" if shortfalls else "corrupt file in the repository" if corrupt else "complete"
         self._journal.counts[f"backup outcome: {outcome}"] += 1
         self._journal.counts["backups that replaced a corrupt file"] += "downloaded it again" in result.stdout
@@ -135,16 +132,13 @@ class Backups:
         self._repository.corrupt(key, self._random)
 
     def lose_repository(self) -> None:
-        """Takes away the repository and its parent. They return, unless `-init` starts a new repository."""
-        if not self._is_remembered:
+        """Takes away the repository and its parent. They return, or a backup starts a new repository."""
+        if not self._repository.snapshots:
             raise NotApplicable
         parent = self._repository.path.parent
         self._journal.actions.append(f"move {parent.name} away")
         moved = parent.rename(parent.with_name("unmounted"))
         host = ["-host", self._site.any_node().address]
-        # A job that names its repositories by date has not used this one yet.
-        location = self._random.choice([REPOSITORY, REPOSITORY, f"{parent.name}/2030-01-01"])
-        self._tools.run_on(location, "backup", host).expect_refusal("-init")
         self._tools.run(
             *self._random.choice([("restore", host), ("backup prune", ["-keep-last", "1"])])
         ).expect(1)
@@ -153,8 +147,8 @@ class Backups:
         if self._random.random() < 0.4:
             shutil.rmtree(moved)
             self._repository.reset()
-            self.back_up(Scope(), "-init")
-            self._journal.counts["vanished repositories that -init replaced"] += 1
+            self.back_up(Scope())
+            self._journal.counts["vanished repositories that a backup replaced"] += 1
         else:
             self._journal.actions.append(f"move {parent.name} back")
             moved.rename(parent)
