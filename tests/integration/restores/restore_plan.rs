@@ -38,6 +38,7 @@ fn shared_repository_never_supplies_another_cluster_on_a_guess() {
     write(&other, "e", &["m v=3 1"]);
     repository.snapshot(&ours, "");
     let hint = format!("e.autogen; to read them, add -snapshot {}", repository.snapshot(&other, ""));
+    repository.snapshot(&ours, "");
     let [own_flag, other_flag] = [0, 1].map(|at| format!("-cluster {}", cluster_of(&repository, at)));
 
     repository.restore(&ours, "-replace").succeeds().prints(&other_flag).prints(&hint);
@@ -61,6 +62,23 @@ fn shared_repository_never_supplies_another_cluster_on_a_guess() {
     assert_points(&new, "d", &["m v=1 1"]);
     repository.run(&format!("inspect export {own_flag}")).succeeds().prints("m v=1 ");
     export(&own_flag).succeeds();
+}
+
+#[test]
+fn cluster_that_replaced_another_needs_no_flag() {
+    let (lost, rebuilt, repository) = (node_with(&["m v=1 1"]), Node::start(QUIET), Repository::new());
+    repository.snapshot(&lost, "");
+    // The nightly backup runs before the restore.
+    repository.snapshot(&rebuilt, "");
+    repository.restore(&rebuilt, "").succeeds();
+    write(&rebuilt, "d", &["m v=2 2"]);
+    repository.snapshot(&rebuilt, "");
+
+    let drill = Node::start(QUIET);
+    repository.restore(&drill, "").succeeds().prints(&format!("-cluster {}", cluster_of(&repository, 0)));
+    assert_points(&drill, "d", &["m v=1 1", "m v=2 2"]);
+    let export = Run::of(repository.command("export-influxdb -backup").arg(repository.sibling("out")));
+    export.succeeds().prints("d.autogen: 2 values");
 }
 
 #[test]
