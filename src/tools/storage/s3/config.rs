@@ -46,8 +46,7 @@ impl Config {
         let (bucket, prefix) = parse_path(path)?;
         let variables =
             |name: &str| Some(variables(name)?.trim().to_owned()).filter(|value| !value.is_empty());
-        Settings::load(&variables)
-            .and_then(|settings| Self::from_settings(bucket, prefix, &settings))
+        Self::from_settings(bucket, prefix, &Settings::load(&variables))
             .map_err(|error| format!("cannot use s3://{path}: {error}"))
     }
 

@@ -1,11 +1,13 @@
 //! Access keys, from the AWS CLI's sources in its order: variables, the credentials file,
-//! `credential_process`, the config file. A source that only the AWS CLI supports is an error, because
-//! skipping it would select another identity.
+//! `credential_process`, the config file. A source that only the AWS CLI supports yields to keys in the
+//! variables or the credentials file. Otherwise it is an error, because skipping it would select another
+//! identity.
 
 use std::process::{Command, Stdio};
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
+use tidemark_cli::errln;
 
 use super::settings::{Section, Settings};
 use crate::Result;
@@ -26,27 +28,34 @@ pub(super) struct Credentials {
 
 impl Credentials {
     pub(super) fn find(settings: &Settings<'_>) -> Result<Self> {
-        if let Some(credentials) = Self::from_keys(&|name| settings.variable(name))? {
-            return Ok(credentials);
-        }
         let profile = &settings.profile;
-        let advice = "select a profile with `credential_process = aws configure export-credentials";
-        let mut keys = settings.credentials.keys().chain(settings.config.keys());
-        if let Some(key) = keys.find(|key| UNSUPPORTED_KEY_PREFIXES.iter().any(|it| key.starts_with(it))) {
-            return Err(format!(
-                "{key} in profile {profile} is not supported; {advice} --profile {profile}`"
-            ));
-        }
-        let process = settings.find(&[], &["credential_process"]);
-        if process.is_none() && settings.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
-            return Err(format!("AWS_WEB_IDENTITY_TOKEN_FILE is not supported; {advice}`"));
-        }
         let from_section = |section: &Section| {
             Self::from_keys(&|name| section.get(&name.to_lowercase()).cloned())
                 .map_err(|error| format!("profile {profile}: {error}"))
         };
-        match (from_section(&settings.credentials)?, process) {
-            (Some(credentials), _) => Ok(credentials),
+        let (mut problems, process) =
+            (settings.problems.clone(), settings.find(&[], &["credential_process"]));
+        let advice = "select a profile with `credential_process = aws configure export-credentials";
+        let mut found = Self::from_keys(&|name| settings.variable(name))?;
+        if found.is_none() {
+            let mut keys = settings.credentials.keys().chain(settings.config.keys());
+            if let Some(key) = keys.find(|key| UNSUPPORTED_KEY_PREFIXES.iter().any(|it| key.starts_with(it)))
+            {
+                problems.push(format!(
+                    "{key} in profile {profile} is not supported; {advice} --profile {profile}`"
+                ));
+            }
+            if process.is_none() && settings.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
+                problems.push(format!("AWS_WEB_IDENTITY_TOKEN_FILE is not supported; {advice}`"));
+            }
+            found = from_section(&settings.credentials)?;
+        }
+        if let Some(credentials) = found {
+            problems.iter().for_each(|problem| errln!("note: {problem}; continuing with the static keys"));
+            return Ok(credentials);
+        }
+        match (problems.into_iter().next(), process) {
+            (Some(problem), _) => Err(problem),
             (None, Some((_, command))) => Self::from_process(&command),
             (None, None) => from_section(&settings.config)?.ok_or(format!(
                 "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to profile \

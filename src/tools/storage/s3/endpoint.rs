@@ -1,11 +1,15 @@
 //! The bucket's HTTP address, and the proxy that leads to it.
 
+use std::net::IpAddr;
+
 use ureq::Proxy;
 use ureq::ProxyProtocol::{Http, Https};
 use ureq::http::Uri;
 
 use super::settings::Settings;
 use crate::Result;
+
+pub(super) const NO_PROXY_ADVICE: &str = "to connect directly, add the server to NO_PROXY";
 
 pub(super) struct Endpoint {
     pub scheme: &'static str,
@@ -57,7 +61,8 @@ impl Endpoint {
     }
 }
 
-/// Returns `None` if `NO_PROXY` lists `*`, the host or one of its domains, with or without the port.
+/// Returns `None` for a loopback host, and if `NO_PROXY` lists `*`, the host or one of its domains, with or
+/// without the port.
 fn find_proxy(scheme: &str, host: &str, settings: &Settings<'_>) -> Result<Option<Proxy>> {
     let either_case = |name: &str| settings.find(&[name, &name.to_uppercase()], &[]);
     let host = format!(".{host}").to_lowercase();
@@ -66,10 +71,14 @@ fn find_proxy(scheme: &str, host: &str, settings: &Settings<'_>) -> Result<Optio
         let suffix = format!(".{}", entry.trim().trim_start_matches('.')).to_lowercase();
         suffix == ".*" || host.ends_with(&suffix) || bare.ends_with(&suffix)
     });
-    let setting = either_case(&format!("{scheme}_proxy")).filter(|_| !is_exempt);
+    let name = bare.trim_matches(['.', '[', ']']);
+    let is_loopback = name == "localhost" || name.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+    let setting = either_case(&format!("{scheme}_proxy")).filter(|_| !is_exempt && !is_loopback);
     let Some((name, url)) = setting else { return Ok(None) };
     let proxy = Proxy::new(&url).ok().filter(|it| matches!(it.protocol(), Http | Https));
-    proxy.map(Some).ok_or(format!("{name} must have the form http[s]://[USER:PASSWORD@]HOST[:PORT]"))
+    proxy
+        .map(Some)
+        .ok_or(format!("{name} must have the form http[s]://[USER:PASSWORD@]HOST[:PORT]; {NO_PROXY_ADVICE}"))
 }
 
 /// Returns the scheme, server and path.

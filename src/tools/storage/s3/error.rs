@@ -3,6 +3,7 @@
 use std::io;
 
 use super::config::{Config, is_name, locked};
+use super::endpoint::NO_PROXY_ADVICE;
 
 /// Limits the text that a server can put into a message.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -75,10 +76,13 @@ impl S3Error {
             text = text.replace(secret, "[redacted]");
         }
         let text: String = text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
-        self.remedy().map_or(text.clone(), |remedy| format!("{text}; {remedy}"))
+        self.remedy(config).map_or(text.clone(), |remedy| format!("{text}; {remedy}"))
     }
 
-    fn remedy(&self) -> Option<&'static str> {
+    fn remedy(&self, config: &Config) -> Option<&'static str> {
+        if matches!(self, Self::Connection(_)) && config.endpoint.proxy.is_some() {
+            return Some(NO_PROXY_ADVICE);
+        }
         let Self::Response { code, .. } = self else { return None };
         Some(match code.as_str() {
             "PermanentRedirect" => "use the endpoint of the bucket's region",

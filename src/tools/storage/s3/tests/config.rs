@@ -69,6 +69,9 @@ fn proxy_follows_from_the_scheme_and_no_proxy() {
     check("", "", Some("secure"));
     check("", "localhost, .amazonaws.com", None);
     check("http://s3.test:9000", "3.test,s3.test:9001,", Some("plain"));
+    for endpoint in ["http://localhost:9000", "https://127.0.0.1", "http://[::1]:9000"] {
+        check(endpoint, "", None);
+    }
     for no_proxy in ["*", "test", ".TEST", "s3.test", "s3.test:9000"] {
         check("http://s3.test:9000", no_proxy, None);
     }

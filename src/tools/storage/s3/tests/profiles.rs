@@ -100,6 +100,26 @@ fn credentials_come_from_the_first_source_that_has_them() {
 }
 
 #[test]
+fn static_keys_work_despite_an_unusable_profile() {
+    let variables = [("AWS_ACCESS_KEY_ID", "config"), ("AWS_SECRET_ACCESS_KEY", "b")];
+    for (line, variable) in [
+        ("role_arn = arn:aws:iam::1:role/r", ("", "")),
+        ("sso_session = s", ("", "")),
+        ("stray line", ("", "")),
+        ("services = absent", ("", "")),
+        ("", ("AWS_WEB_IDENTITY_TOKEN_FILE", "t")),
+        ("", ("AWS_CONFIG_FILE", "~/.aws")),
+    ] {
+        let config = format!("[default]\n{line}");
+        let from_file = Home::new(&config, &format!("[default]\n{line}\n{KEYS}")).load(&[variable]);
+        let from_variables = Home::new(&config, "").load(&[variable, variables[0], variables[1]]);
+        for loaded in [from_file, from_variables] {
+            assert_eq!(locked(&loaded.unwrap().credentials).key_id, "config", "{line} {variable:?}");
+        }
+    }
+}
+
+#[test]
 fn unusable_profile_is_refused_without_quoting_secrets() {
     let check = |line: &str, variable, expected| {
         let result = Home::new(&format!("[default]\n{KEYS}{line}"), "").load(&[variable]);
