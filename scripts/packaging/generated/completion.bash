@@ -78,11 +78,12 @@ _tidemark_words() {
         'tidemarkd backup verify flags') echo '-snapshot -help' ;;
         'tidemarkd backup prune') ;;
         'tidemarkd backup prune -keep-last') ;;
+        'tidemarkd backup prune -keep-within') ;;
         'tidemarkd backup prune -keep-daily') ;;
         'tidemarkd backup prune -keep-weekly') ;;
         'tidemarkd backup prune -keep-monthly') ;;
         'tidemarkd backup prune -snapshot') ;;
-        'tidemarkd backup prune flags') echo '-keep-last -keep-daily -keep-weekly -keep-monthly -snapshot -delete-unlisted -dry-run -help' ;;
+        'tidemarkd backup prune flags') echo '-keep-last -keep-within -keep-daily -keep-weekly -keep-monthly -snapshot -delete-unlisted -dry-run -help' ;;
         'tidemarkd restore') ;;
         'tidemarkd restore -config') ;;
         'tidemarkd restore -host') ;;
