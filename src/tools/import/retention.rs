@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange};
@@ -93,12 +94,19 @@ pub(super) fn plan_resume(
     }
 }
 
-/// Gives the paused policies the source's durations.
+/// Gives the paused policies the source's durations, except those that missed windows have yet to read.
 pub(super) fn resume(source: &Source, progress: &mut Progress, target: &AdminClient) -> Result<Outcome> {
     let (meta, mut outcome) = (target.metadata()?, Outcome::default());
     for (database, Policy { name, duration, .. }) in finite_policies(&source.schema) {
         let Some(current) = meta.retention_policy(database, name) else { continue };
         if current.duration == 0 && progress.paused.contains(&current.id.0) {
+            if source.schema.has_pending_reader(&meta, database, name) {
+                outln!(
+                    "note: retention of {database}.{name} stays paused for the pending windows; keep the \
+                     work directory, and run -finish again when the server runs continuous queries"
+                );
+                continue;
+            }
             let change = RetentionPolicyChange { duration: Some(*duration), ..Default::default() };
             let command =
                 Command::AlterRetentionPolicy { database: database.to_owned(), name: name.clone(), change };

@@ -84,6 +84,24 @@ fn query_that_could_not_run_in_the_source_is_restored_and_holds_back_no_other() 
 }
 
 #[test]
+fn finish_keeps_the_points_that_pending_windows_need() {
+    let source = node_with_queries(&[("a", &hourly("sum(v)", "autogen.x", "r.m"))]);
+    execute(&source, "ALTER RETENTION POLICY r ON d DURATION 100d");
+    execute(&source, "CREATE RETENTION POLICY unread ON d DURATION 200d REPLICATION 1");
+    let (backup, mut node) =
+        (portable_backup(&source), Node::start("[continuous_queries]\nenabled = false\n"));
+    let has_policy = |node: &Node, row: &str| execute(node, "SHOW RETENTION POLICIES ON d").contains(row);
+    import(&backup, &node, "").succeeds();
+    import(&backup, &node, "-finish").succeeds().prints("retention of d.r stays paused");
+    assert!(has_policy(&node, r#"["r","0s""#) && has_policy(&node, r#"["unread","4800h"#));
+    node.stop();
+    node.configuration.clear();
+    node.restart();
+    import(&backup, &node, "-finish").succeeds();
+    assert!(has_policy(&node, r#"["r","2400h"#));
+}
+
+#[test]
 fn finish_keeps_the_points_that_a_missing_query_needs() {
     let node = node_with_queries(&[("a", &hourly("sum(v)", "e.autogen.x", "r.m"))]);
     execute(&node, "ALTER RETENTION POLICY r ON d DURATION 100d");

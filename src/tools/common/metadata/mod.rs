@@ -28,7 +28,7 @@ use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
-use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
 use tidemark_query::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
@@ -129,6 +129,15 @@ impl Schema {
             self.policies().filter(|it| inputs.contains(&(it.0, &it.1.name)) || inputs.contains(&(it.0, "")));
         let duration = read.map(|it| it.1.duration).filter(|it| *it != 0).min().unwrap_or(i64::MAX);
         Some(duration.saturating_sub(margin).max(0))
+    }
+
+    /// Returns whether a query that reads this retention policy has missed windows to compute in `meta`.
+    pub(crate) fn has_pending_reader(&self, meta: &ClusterMeta, database: &str, policy: &str) -> bool {
+        let pending = self.queries().filter(|it| meta.unfinished_catch_up(&it.0.name, &it.1.name).is_some());
+        pending.filter_map(|(own, query)| own.parse(query).ok()).any(|mut create| {
+            let mut inputs = measurements(&mut create.select).into_iter().skip(1).map(|it| location(it));
+            inputs.any(|it| it == (database, policy) || it == (database, ""))
+        })
     }
 
     /// An empty `name` stands for the database's default.
