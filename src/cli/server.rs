@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand, ValueEnum};
 
 pub use crate::backup::{
     BackupArgs, ListArgs, PruneArgs, RestoreArgs, SnapshotChoice, SubscriptionChoice, VerifyArgs,
@@ -229,6 +229,10 @@ pub struct ImportArgs {
     /// a directory of InfluxDB backups. With `-verify`, also the URL of a running InfluxDB.
     #[arg(value_parser = path)]
     pub source: PathBuf,
+    /// Which files to read if the source has those of both InfluxDB 1.x and 2.x, as it does after an upgrade.
+    /// Only `1` is supported. The 1.x files lack everything that was written after the upgrade.
+    #[arg(long, value_name = "VERSION")]
+    pub influxdb_version: Option<InfluxdbVersion>,
     /// Configuration file of the Tidemark server to import into, which must be stopped. The default is the
     /// same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
@@ -275,6 +279,13 @@ pub struct ImportArgs {
     /// Print the plan, and change nothing.
     #[arg(long, alias = "plan")]
     pub dry_run: bool,
+}
+
+/// A major version of InfluxDB whose files can be imported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum InfluxdbVersion {
+    #[value(name = "1")]
+    V1,
 }
 
 #[derive(Debug, PartialEq, Args)]

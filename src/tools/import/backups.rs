@@ -17,7 +17,8 @@ use serde::Deserialize;
 use super::inventory::{
     Absence, EMPTY_TAR_BYTES, FoundShards, Inventory, ListedShard, listed_shards, location,
 };
-use super::source::{entries, modified_at, read_metadata_file, reject_version_2};
+use super::source::{entries, modified_at, read_metadata_file};
+use super::version;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
 use crate::{Result, failed_to};
 
@@ -128,14 +129,24 @@ pub(crate) fn is_influxdb_backup(dir: &Path) -> bool {
     entries(dir).is_ok_and(|entries| entries.iter().any(|(name, _)| Name::parse(name).is_some()))
 }
 
-/// Lists the backups in a directory. If `database` is given, the metadata is the newest that has it. Portable
-/// backups from after `until` are ignored.
-pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Result<Inventory> {
-    reject_version_2(dir)?;
-    let entries = entries(dir)?;
+/// Returns whether a directory has any file of a backup of InfluxDB 1.x.
+pub(super) fn has_version_1(dir: &Path) -> bool {
+    entries(dir).is_ok_and(|entries| version_1_files(&entries).next().is_some())
+}
+
+/// Leaves out the backups of InfluxDB 2.x, whose manifests and archives have names of the same form.
+fn version_1_files(entries: &[(String, PathBuf)]) -> impl Iterator<Item = (Name<'_>, &Path)> {
+    let others = BTreeSet::from_iter(entries.iter().filter_map(|(name, _)| version::backup_time(name)));
     let files = entries.iter().filter_map(|(name, path)| Some((Name::parse(name)?, path.as_path())));
+    files.filter(move |(name, _)| name.portable_time().is_none_or(|time| !others.contains(time)))
+}
+
+/// Lists the 1.x backups in a directory. If `database` is given, the metadata is the newest that has it.
+/// Portable backups from after `until` are ignored.
+pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Result<Inventory> {
+    let entries = entries(dir)?;
     let (mut portable, legacy): (Vec<_>, Vec<_>) =
-        files.partition(|(name, _)| name.portable_time().is_some());
+        version_1_files(&entries).partition(|(name, _)| name.portable_time().is_some());
     if let Some(until) = until {
         portable
             .retain(|(name, _)| name.portable_time().and_then(parse_time).is_some_and(|time| time <= until));

@@ -3,13 +3,12 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::inventory::{Absence, FoundShard, FoundShards, Inventory, ListedShard, location};
-use super::source::{
-    ShardFiles, Source, entries, modified_at, read_metadata_file, reject_version_2, tombstone_path,
-};
+use super::source::{ShardFiles, Source, entries, modified_at, read_metadata_file, tombstone_path};
 use crate::tsm1::meta::InfluxMeta;
 use crate::{Result, failed_to};
 
@@ -19,14 +18,13 @@ use crate::{Result, failed_to};
 const FIELDS_FILES: [&str; 2] = ["fields.idx", "fields.idxl"];
 
 /// InfluxDB's storage directories.
-struct Dirs {
+pub(super) struct Dirs {
     meta: PathBuf,
     data: PathBuf,
     wal: PathBuf,
 }
 
-pub(super) fn list(path: &Path) -> Result<Inventory> {
-    let dirs = Dirs::find(path)?;
+pub(super) fn list(dirs: Dirs) -> Result<Inventory> {
     let metadata_path = dirs.meta.join("meta.db");
     let metadata = InfluxMeta::read(&read_metadata_file(&metadata_path)?)
         .map_err(|error| failed_to("decode", &metadata_path)(error.0))?;
@@ -70,21 +68,31 @@ pub(super) fn running_influxd(source: &Source) -> Option<String> {
 }
 
 impl Dirs {
-    fn find(path: &Path) -> Result<Self> {
+    pub(super) fn find(path: &Path) -> Result<Self> {
         if path.is_file() {
             return Self::from_config(path);
         }
         let subpath = |name: &str| path.join(name);
-        if !subpath("meta/meta.db").is_file() {
-            // This also reports a wrong path or a lack of permission as such.
-            reject_version_2(path)?;
+        let dirs = Self { meta: subpath("meta"), data: subpath("data"), wal: subpath("wal") };
+        if dirs.lacks_metadata() {
+            // This reports a wrong path as such.
+            entries(path)?;
             return Err(format!(
                 "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
                  its configuration file, or a backup directory",
                 path.display()
             ));
         }
-        Ok(Self { meta: subpath("meta"), data: subpath("data"), wal: subpath("wal") })
+        Ok(dirs)
+    }
+
+    pub(super) fn paths(&self) -> [&Path; 3] {
+        [&self.meta, &self.data, &self.wal]
+    }
+
+    /// Returns false if a lack of permission hides the answer.
+    pub(super) fn lacks_metadata(&self) -> bool {
+        self.meta.join("meta.db").metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied)
     }
 
     /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in

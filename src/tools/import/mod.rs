@@ -7,6 +7,7 @@
 //! compare.rs        the steps that compare, with verify/
 //! state.rs          records their progress, and released.rs converts that of earlier releases
 //!
+//! version.rs        refuses a source that InfluxDB 2.x may have superseded
 //! directory.rs      lists the shards in InfluxDB's directories, and backups.rs those in its backups
 //! inventory.rs      compares them with the metadata, and yields the source (source.rs)
 //! importer.rs       runs a task for each shard group, newest first
@@ -43,12 +44,15 @@ mod state;
 mod step;
 mod target_check;
 mod verify;
+mod version;
 
 use std::path::PathBuf;
 
 use tidemark_cli::server::ImportArgs;
 
 pub(crate) use self::backups::is_influxdb_backup;
+use self::directory::Dirs;
+use self::inventory::Inventory;
 use self::migration::Migration;
 pub(crate) use self::restore::restore_influxdb_backup;
 use self::source::Source;
@@ -100,20 +104,30 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     })
 }
 
-/// Opens the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.
-fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source> {
+/// Lists the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.
+fn list_source(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
     let path = &args.source;
-    let is_server = path.is_file() || path.join("meta/meta.db").is_file();
-    let (kind, inventory) = match !is_server && is_influxdb_backup(path) {
-        true => ("backups", backups::list(path, None, None)?),
-        false => ("files", directory::list(path)?),
-    };
+    if !path.join("meta/meta.db").is_file() && backups::has_version_1(path) {
+        version::choose(args, &[], plan)?;
+        return backups::list(path, None, None);
+    }
+    let dirs = Dirs::find(path).or_else(|error| version::refuse_alone(path, &[]).and(Err(error)))?;
+    match dirs.lacks_metadata() {
+        true => version::refuse_alone(path, &dirs.paths())?,
+        false => version::choose(args, &dirs.paths(), plan)?,
+    }
+    directory::list(dirs)
+}
+
+fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source> {
+    let (path, inventory) = (&args.source, list_source(args, plan)?);
+    let kind = if inventory.is_backup { "backups" } else { "files" };
     plan.push(
         Line::Source,
         format!("the {kind} of InfluxDB {} in {}", inventory.metadata.cluster_id, path.display()),
     );
     let mut source = inventory.into_source();
-    if is_server && step != Step::Metadata {
+    if !source.is_backup && step != Step::Metadata {
         let running = directory::running_influxd(&source).map(|id| {
             format!(
                 "influxd (process {id}) is running on the source; stop it, or use `influxd backup -portable`"

@@ -12,7 +12,7 @@ use super::source::{Source, SourceGroup};
 use super::state::State;
 use super::step::Pass;
 use super::target_check::wait_for_deletes;
-use super::{backups, progress};
+use super::{backups, progress, version};
 use crate::Result;
 use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{ExistingResults, Queries, plan_containers, plan_subscriptions};
@@ -42,6 +42,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     }
     let until = args.choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
     let scope = Scope::from_flags(&args.selection, None, None)?;
+    version::refuse_in(&args.dir)?;
     let inventory = backups::list(&args.dir, scope.database.as_deref(), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();

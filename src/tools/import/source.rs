@@ -198,18 +198,6 @@ pub(super) fn read_metadata_file(path: &Path) -> Result<Vec<u8>> {
     }
 }
 
-/// Fails if `dir` is the directory or a backup of InfluxDB 2.x, which keeps its metadata in a Bolt database.
-pub(super) fn reject_version_2(dir: &Path) -> Result<()> {
-    match entries(dir)?.iter().any(|(name, _)| name.ends_with(".bolt") || name.ends_with(".bolt.gz")) {
-        true => Err(format!(
-            "{} is from InfluxDB 2.x, whose files are not supported; export each bucket with `influxd \
-             inspect export-lp`, and load it with `tidemark -import -database NAME -path FILE`",
-            dir.display()
-        )),
-        false => Ok(()),
-    }
-}
-
 /// Lists a directory sorted by name, without the `._NAME` files in which macOS stores attributes.
 pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let mut entries = Vec::new();

@@ -6,5 +6,6 @@ mod import;
 pub mod import_metadata;
 pub mod import_schema_changes;
 pub mod import_sources;
+mod import_versions;
 pub mod move_in;
 mod verify;

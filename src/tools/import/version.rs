@@ -1,0 +1,140 @@
+//! Looks for the files of InfluxDB 2.x around an import source.
+//!
+//! `influxd upgrade` copies the 1.x files and leaves them in place, where they look like a complete server
+//! but lack every later write. 2.x files *beside* a source therefore stop the import until a flag chooses.
+//! Those that are only *nearby* may belong to an unrelated server, and get a note.
+
+use std::path::{Path, PathBuf};
+
+use tidemark_cli::server::{ImportArgs, InfluxdbVersion};
+
+use super::source::{entries, read_metadata_file};
+use crate::Result;
+use crate::common::plan::{Line, Plan};
+
+/// The default name of the Bolt database in which 2.x keeps its metadata.
+const BOLT_FILE: &str = "influxd.bolt";
+
+/// The keys of a 2.x configuration file that locate its data.
+const PATH_KEYS: [&str; 2] = ["bolt-path", "engine-path"];
+
+const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark -import \
+                      -database NAME -path FILE`";
+
+/// Fails if a 1.x source has 2.x files beside it and no flag chooses. `storage` has its `meta`, `data` and
+/// `wal` directories, unless it is a backup.
+pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> Result<()> {
+    let roots = roots(&args.source, storage);
+    match (find_beside(&args.source, &roots), args.influxdb_version) {
+        (Some(found), None) => {
+            return Err(format!(
+                "nothing was changed, because {} is from InfluxDB 2.x, so the 1.x files may lack everything \
+                 since an upgrade; to use them anyway, add -influxdb-version 1; for the 2.x data, {ADVICE}",
+                found.display()
+            ));
+        }
+        (Some(found), Some(InfluxdbVersion::V1)) => {
+            plan.push(Line::LeftOut, format!("the files of InfluxDB 2.x, such as {}", found.display()));
+        }
+        (None, _) => {
+            let note = |found: PathBuf| {
+                format!(
+                    "{} is from InfluxDB 2.x; if the source was upgraded to it, later writes are only there",
+                    found.display()
+                )
+            };
+            plan.extend(Line::Note, find_nearby(&roots).map(note));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `source`, which has no 1.x files, is a part of InfluxDB 2.x or has its files.
+pub(super) fn refuse_alone(source: &Path, storage: &[&Path]) -> Result<()> {
+    let (roots, name) = (roots(source, storage), source.file_name().unwrap_or_default().to_string_lossy());
+    let is_config = || read_text(source).is_some_and(|text| PATH_KEYS.iter().any(|key| text.contains(key)));
+    let is_own_file = source.is_file() && (is_metadata(&name) || is_config());
+    let mut ancestors = roots.iter().flat_map(|root| root.ancestors());
+    let found = (is_own_file.then(|| source.to_owned()))
+        .or_else(|| find_beside(source, &roots))
+        .or_else(|| ancestors.find_map(|dir| bolt_file(dir).or_else(|| engine(dir))));
+    found.map_or(Ok(()), |found| {
+        Err(format!(
+            "{} is not an InfluxDB 1.x server or backup, and {}",
+            source.display(),
+            unsupported(&found)
+        ))
+    })
+}
+
+/// Fails if `dir` has any 2.x files.
+pub(super) fn refuse_in(dir: &Path) -> Result<()> {
+    find_in(dir).map_or(Ok(()), |found| Err(unsupported(&found)))
+}
+
+/// Returns the time in the names of a 2.x backup's files, if `name` is its Bolt database.
+pub(super) fn backup_time(name: &str) -> Option<&str> {
+    name.strip_suffix(".gz").unwrap_or(name).strip_suffix(".bolt")
+}
+
+fn unsupported(found: &Path) -> String {
+    format!("{} is from InfluxDB 2.x, whose files are not supported; {ADVICE}", found.display())
+}
+
+/// Returns the directories that hold a source's files, with symbolic links both followed and not.
+fn roots(source: &Path, storage: &[&Path]) -> Vec<PathBuf> {
+    let spellings = |path: &Path| [std::path::absolute(path), path.canonicalize()].into_iter().flatten();
+    let parents =
+        storage.iter().flat_map(|dir| spellings(dir)).filter_map(|it| Some(it.parent()?.to_owned()));
+    spellings(source).chain(parents).filter(|it| it.is_dir()).collect()
+}
+
+fn find_beside(source: &Path, roots: &[PathBuf]) -> Option<PathBuf> {
+    roots.iter().find_map(|root| find_in(root)).or_else(|| {
+        // The package's upgrade writes this file next to `influxdb.conf`, wherever the 1.x data is.
+        let path = Some(source).filter(|it| it.is_file())?.with_file_name("config.toml");
+        let table: toml::Table = read_text(&path)?.parse().ok()?;
+        let paths = PATH_KEYS.iter().filter_map(|key| table.get(*key)?.as_str());
+        paths.map(PathBuf::from).find(|it| it.exists())
+    })
+}
+
+/// `influxd upgrade` turns `.influxdb` into `.influxdbv2`, and the container `influxdb` into `influxdb2`.
+fn find_nearby(roots: &[PathBuf]) -> Option<PathBuf> {
+    roots.iter().find_map(|root| {
+        let name = root.file_name()?.display();
+        let siblings = ["2", "v2"].map(|suffix| root.with_file_name(format!("{name}{suffix}")));
+        siblings.iter().map(PathBuf::as_path).chain(root.ancestors()).find_map(bolt_file)
+    })
+}
+
+fn find_in(dir: &Path) -> Option<PathBuf> {
+    // The default location, in the home directory of the package's user.
+    let default = dir.join(".influxdbv2");
+    let is_unreadable = default.is_dir() && default.join(BOLT_FILE).try_exists().is_err();
+    let listed = || entries(dir).ok()?.into_iter().find(|(name, path)| is_metadata(name) && !path.is_dir());
+    bolt_file(dir)
+        .or_else(|| Some(listed()?.1))
+        .or_else(|| engine(&dir.join("engine")))
+        .or_else(|| bolt_file(&default))
+        .or(is_unreadable.then_some(default))
+}
+
+fn is_metadata(name: &str) -> bool {
+    backup_time(name).is_some() || name == "influxd.sqlite"
+}
+
+fn bolt_file(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(BOLT_FILE)).filter(|path| path.symlink_metadata().is_ok())
+}
+
+/// Returns `dir` if it has the data of a bucket, which is named by an ID of 16 hexadecimal digits.
+fn engine(dir: &Path) -> Option<PathBuf> {
+    let is_id = |name: &str| name.len() == 16 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    entries(&dir.join("data")).ok()?.iter().any(|(name, _)| is_id(name)).then(|| dir.to_owned())
+}
+
+fn read_text(path: &Path) -> Option<String> {
+    let text = String::from_utf8(read_metadata_file(path).ok()?).ok()?;
+    Some(text.trim_start_matches('\u{feff}').to_owned())
+}

@@ -1,0 +1,101 @@
+//! Checks that `import-influxdb` never silently takes the files that InfluxDB 2.x has superseded.
+
+use super::import_schema_changes::import;
+use super::import_sources::{ALL_VALUES, Format, create_source, metadata, values};
+use crate::support::Node;
+use crate::support::points::{QUIET, execute};
+use crate::support::repository::Repository;
+use crate::tools::foreign_files::run_script;
+
+const BUCKET: &str = "data/0123456789abcdef/autogen/1";
+
+const BACKUP: &str = "for f in bolt.gz manifest s1.tar.gz; do echo 2 >old/20250102T030405Z.$f; done";
+
+/// Creates a 1.x source in `old`, and its configuration `etc/influxdb.conf`. Then runs `script` next to them,
+/// and returns the source `name`.
+fn source(format: Format, script: &str, name: &str) -> Repository {
+    let mut source = Repository::new();
+    create_source(&source.sibling("old"), format, &metadata());
+    let config = r#"printf '[meta]\ndir="old/meta"\n[data]\ndir="old/data"\nwal-dir="old/wal"\n'"#;
+    let script = format!("set -e; mkdir etc; {config} >etc/influxdb.conf; {script}");
+    assert!(run_script(&source.sibling(""), &script).status.success(), "{script}");
+    source.path = source.sibling(name);
+    source
+}
+
+#[test]
+fn upgraded_source_needs_a_flag_in_every_step() {
+    let (source, node) = (source(Format::Directory, "touch old/influxd.bolt", "old"), Node::start(QUIET));
+    let steps = ["-dry-run", "-meta-only", "", "-verify", "-replace", "-finish", "-finish -ignore-missing"];
+    for step in steps {
+        import(&source, &node, step).fails_with("influxd.bolt is from InfluxDB 2.x");
+    }
+    assert!(
+        !source.sibling("tidemark-move-in").exists() && !execute(&node, "SHOW DATABASES").contains("\"d\"")
+    );
+    for step in steps {
+        let run = import(&source, &node, &format!("-influxdb-version 1 {step}"));
+        run.succeeds().prints("left out: the files of InfluxDB 2.x");
+    }
+    assert_eq!(values(&node, "d"), ALL_VALUES);
+}
+
+#[test]
+fn version_2_files_are_found_however_the_source_is_named() {
+    let node = Node::start(QUIET);
+    let check = |format, script: &str, name: &str| {
+        let source = source(format, script, name);
+        import(&source, &node, "").fails_with("add -influxdb-version 1");
+        import(&source, &node, "-influxdb-version 1").succeeds();
+    };
+    let directory = |script: &str, name: &str| check(Format::Directory, script, name);
+    directory(&format!("mkdir -p old/engine/{BUCKET}"), "old");
+    directory("touch old/renamed.bolt", "old");
+    directory("mkdir old/.influxdbv2; touch old/.influxdbv2/influxd.bolt", "old");
+    directory("ln -s /unmounted/influxd.bolt old", "old");
+    directory("touch old/influxd.bolt", "old/data/..");
+    directory("touch old/influxd.bolt; ln -s old link", "link");
+    directory("touch old/influxd.bolt; mkdir links; ln -s ../old/meta ../old/data ../old/wal links", "links");
+    directory("touch old/influxd.bolt", "etc/influxdb.conf");
+    directory(
+        "mkdir disk; touch disk/influxd.bolt; mv old/wal disk; ln -s ../disk/wal old",
+        "etc/influxdb.conf",
+    );
+    directory(r#"touch elsewhere; echo 'bolt-path = "elsewhere"' >etc/config.toml"#, "etc/influxdb.conf");
+    check(Format::Portable, BACKUP, "old");
+    check(Format::Legacy, BACKUP, "old");
+}
+
+#[test]
+fn version_2_files_that_may_be_unrelated_are_noted() {
+    let node = Node::start(QUIET);
+    for script in
+        ["mkdir old2; touch old2/influxd.bolt", "mkdir oldv2; touch oldv2/influxd.bolt", "touch influxd.bolt"]
+    {
+        import(&source(Format::Directory, script, "old"), &node, "")
+            .succeeds()
+            .prints("is from InfluxDB 2.x");
+    }
+    let others =
+        source(Format::Directory, "mkdir -p old/engine/data/x old/.bolt old/.influxdbv2 old2", "old");
+    assert!(!import(&others, &node, "").succeeds().text.contains("2.x"));
+}
+
+#[test]
+fn source_with_only_version_2_files_is_refused_as_such() {
+    let node = Node::start(QUIET);
+    let check = |script: &str, name: &str| {
+        let source = source(Format::Directory, &format!("rm -r old/*; {script}"), name);
+        for flags in ["", "-influxdb-version 1"] {
+            import(&source, &node, flags).fails_with("is not an InfluxDB 1.x server").prints("export-lp");
+        }
+    };
+    let server = format!("touch old/influxd.bolt; mkdir -p old/engine/{BUCKET}");
+    for name in ["old", "old/influxd.bolt", "old/engine", "old/engine/data", "etc/influxdb.conf"] {
+        check(&server, name);
+    }
+    check(&format!("mkdir -p old/{BUCKET}"), "old");
+    check("echo 'engine-path: /var/lib/influxdb/engine' >etc/config.yaml", "etc/config.yaml");
+    check(BACKUP, "old");
+    source(Format::Portable, BACKUP, "old").restore(&node, "").fails_with("is from InfluxDB 2.x");
+}
