@@ -6,6 +6,7 @@ use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
 use tidemark_query::check_continuous_query;
 use tidemark_query::compile::compile;
+use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{Object, Objects};
@@ -142,7 +143,7 @@ impl Queries {
                 (query.results, query.keeps_last) = (ExistingResults::Keep, true);
             }
             let (object, start) = (query.object(), format_time(start));
-            if has_unverified && computes_open && !accepts_partial {
+            if has_unverified && !accepts_partial && query.may_end_with_partial_result(client) {
                 let text = format!(
                     "{object} computes open windows, so its last result may be partial, but its input is not \
                      verified; use -verify with InfluxDB's final files to recompute its results, or \
@@ -158,6 +159,21 @@ impl Queries {
                 plan.push(Line::Keep, text);
             }
         }
+    }
+
+    /// Returns whether [`Self::keep_unverified`] finds a conflict if nothing is verified.
+    pub(crate) fn may_keep_partial_result(&self, target: &Target) -> bool {
+        let Some(client) = target.client() else { return false };
+        let exists = |it: &(String, String)| target.meta.retention_policy(&it.0, &it.1).is_some();
+        let mut queries = self.new.iter().filter(|it| it.policies.first().is_some_and(exists));
+        queries.any(|query| query.may_end_with_partial_result(client))
+    }
+
+    /// Returns whether a result that is to be kept may be partial. Its window may have ended since the plan.
+    pub(crate) fn keeps_partial_result(&self, target: &AdminClient) -> bool {
+        self.new
+            .iter()
+            .any(|it| it.results == ExistingResults::Keep && it.may_end_with_partial_result(target))
     }
 
     /// Returns a note if an existing query with this text will ignore the missed windows of a new one.
@@ -229,13 +245,32 @@ impl NewQuery {
         RestoredQuery::new(database, name, statement(&self.create), self.run.as_ref(), results)
     }
 
+    /// Returns whether the source may have computed the target's last result before its window ended. That is
+    /// harmless if the window is still open, because the query's next run replaces the result.
+    fn may_end_with_partial_result(&self, target: &AdminClient) -> bool {
+        let (Ok(select), Some(run)) = (compile(&self.create.select, 0), &self.run) else { return false };
+        let Some(Interval { every, .. }) = select.interval else { return false };
+        let windows =
+            Windows { interval: select.interval, zone: select.zone, start: MIN_TIME, end: MAX_TIME };
+        let start = run.last_run.saturating_sub(look_back(&self.create).unwrap_or(every));
+        // The query must have started by the end of the window.
+        let (open, _) = windows.bounds(target.now_ns().saturating_add(QUERY_DELAY_NS));
+        (1..every).contains(&self.create.resample_every)
+            && self.has_results_after(start, target) != Some(false)
+            && self.has_results(&format!("time = {open}"), target) != Some(true)
+    }
+
     fn has_results_after(&self, time: i64, target: &AdminClient) -> Option<bool> {
+        self.has_results(&format!("time > {time}"), target)
+    }
+
+    fn has_results(&self, condition: &str, target: &AdminClient) -> Option<bool> {
         let name = match &self.create.select.target.as_ref()?.measurement.name {
             MeasurementName::Name(name) => quote_ident(name),
             _ => "/.*/".to_owned(),
         };
         let [database, policy] = self.policies.first().map(|it| [&it.0, &it.1].map(|it| quote_ident(it)))?;
-        let select = format!("SELECT *::field FROM {database}.{policy}.{name} WHERE time > {time} LIMIT 1");
+        let select = format!("SELECT *::field FROM {database}.{policy}.{name} WHERE {condition} LIMIT 1");
         Some(target.select(&select).ok()?.results.iter().any(|result| !result.series.is_empty()))
     }
 
