@@ -249,7 +249,7 @@ pub struct ImportArgs {
     /// With `-host`: complete the migration. Create the continuous queries and subscriptions, and set the
     /// durations of the imported retention policies, so that old data starts to expire. Runs without this
     /// flag skip these steps. Use the same `-work` directory as in those runs: it lists the policies that
-    /// they created.
+    /// they created. Shard groups that it does not list as imported are compared first.
     #[arg(long)]
     pub finish: bool,
     /// Work directory for temporary files and progress. It must be new, empty, or the work directory of an

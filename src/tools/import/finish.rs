@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_influxql::ast::{self, SelectStatement, Statement};
+use tidemark_influxql::parse_statement;
 use tidemark_meta::ClusterMeta;
 
 use super::importer::tasks_on_target;
 use super::source::{Source, SourceGroup};
 use super::state::{Progress, State, TaskRecord};
-use crate::common::metadata::Schema;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
+use crate::common::metadata::{Database, Schema};
 use crate::common::plan::{Line, Plan};
 use crate::common::units::format_time;
 use crate::repository::scope::policies;
@@ -20,8 +22,14 @@ pub(super) fn evidence(group: &SourceGroup, meta: &ClusterMeta) -> Option<(u64, 
         .map(|policy| (group.server_id, group.id, policy.id.0))
 }
 
-/// Returns a conflict unless the state file shows that all groups of `source` were imported.
-pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &ClusterMeta) -> Option<String> {
+/// Returns the IDs of the groups for which the state file shows no complete import. `-finish` must compare
+/// them first, so it is a conflict if files are missing.
+pub(super) fn plan_unrecorded(
+    source: &Source,
+    state: &State,
+    meta: &ClusterMeta,
+    plan: &mut Plan,
+) -> BTreeSet<u64> {
     let (imported, has_tasks) = (BTreeSet::from_iter(&state.progress.imported), state.has_tasks());
     let is_imported = |group: &SourceGroup| {
         let tasks = tasks_on_target(group, meta, false);
@@ -33,13 +41,36 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
     };
     let groups = source.groups.iter().filter(|it| !it.is_empty() && it.database != MONITOR_DATABASE);
     let lacking = Vec::from_iter(groups.filter(|group| !is_imported(group)));
-    Some(format!(
-        "the work directory shows no complete import of {} shard groups, such as {}; check -host and -work, \
-         and run the command without -finish first, or add -verify to compare the points, or -ignore-missing \
-         to do without them",
-        lacking.len(),
-        lacking.first()?.name()
-    ))
+    let Some(first) = lacking.first() else { return BTreeSet::new() };
+    let (count, first) = (lacking.len(), first.name());
+    let text =
+        format!("the work directory shows no complete import of {count} shard groups, such as {first}");
+    let absent = lacking.iter().flat_map(|group| group.missing());
+    match absent.chain(source.unlisted.iter().map(|shard| &shard.message)).next() {
+        None => plan.push(Line::Note, format!("{text}, so their values are compared first")),
+        Some(gap) => plan.push(
+            Line::Conflict,
+            format!(
+                "{text}, and they cannot be compared: {gap}; check -host and -work, and run the command \
+                 without -finish first, or add -ignore-missing to do without them"
+            ),
+        ),
+    }
+    lacking.iter().map(|group| group.id).collect()
+}
+
+/// Removes and describes the users that the target lacks, if the state file knows nothing of the source.
+/// Creating them could give a dropped user access again.
+pub(super) fn remove_unrecorded_users(
+    schema: &mut Schema,
+    progress: &Progress,
+    meta: &ClusterMeta,
+) -> Vec<String> {
+    let is_recorded = schema.databases.iter().any(|it| progress.names.contains(&it.name, None));
+    let users = schema.users.extract_if(.., |it| !is_recorded && meta.user(&it.name).is_none());
+    users
+        .map(|it| format!("user {}, who may have been dropped; -meta-only creates all users", it.name))
+        .collect()
 }
 
 /// Makes the queries go over every window since the first import, because InfluxDB's results are partial
@@ -110,6 +141,35 @@ pub(super) fn remove_dropped(source: &mut Source, progress: &Progress, meta: &Cl
         .into_iter()
         .map(|object| format!("{object}, which seems to have been dropped after the import"))
         .collect()
+}
+
+/// Removes the queries that have lost their purpose, because their own database or all that they read is in
+/// `schema` but not in `remaining`. Describes the latter.
+pub(super) fn remove_dropped_queries(schema: &mut Schema, remaining: &Schema) -> Vec<String> {
+    let names = schema.databases.iter().map(|it| it.name.clone());
+    let dropped = Vec::from_iter(names.filter(|name| remaining.databases.iter().all(|it| it.name != *name)));
+    let mut removed = Vec::new();
+    for Database { name, continuous_queries, .. } in &mut schema.databases {
+        if dropped.contains(name) {
+            continuous_queries.clear();
+        }
+        let unfed = continuous_queries.extract_if(.., |query| {
+            matches!(parse_statement(&query.query), Ok(Statement::CreateContinuousQuery(create))
+                if reads_only(&create.select, &dropped))
+        });
+        removed.extend(
+            unfed.map(|it| format!("continuous query {} of {name}, whose input was dropped", it.name)),
+        );
+    }
+    removed
+}
+
+/// A source that names no database does not count as one of `databases`.
+fn reads_only(select: &SelectStatement, databases: &[String]) -> bool {
+    select.sources.iter().all(|source| match source {
+        ast::Source::Measurement(it) => it.database.as_ref().is_some_and(|name| databases.contains(name)),
+        ast::Source::Subquery(inner) => reads_only(inner, databases),
+    })
 }
 
 /// Returns the IDs of the target's retention policies that are in `schema`, or all if it is `None`.

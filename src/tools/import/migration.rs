@@ -19,7 +19,7 @@ use super::verify::{self, Mode};
 use super::{finish, progress, released, retention};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::expiry::Expiry;
+use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{
     ExistingResults, Objects, Outcome, QUERY_DELAY_NS, Queries, plan_containers, plan_subscriptions,
 };
@@ -34,6 +34,8 @@ pub(super) struct Migration {
     ignore_missing: bool,
     source: Source,
     state: State,
+    /// The IDs of the groups whose values the target must have before `-finish` changes anything.
+    compared: Option<BTreeSet<u64>>,
     containers: Objects,
     /// `None` unless this step is the last one.
     services: Option<(Queries, Objects)>,
@@ -59,6 +61,7 @@ impl Migration {
             finish::rewind_queries(&mut source.schema, &state.progress, meta, plan);
         }
         let (mut is_last, mut missing, mut with_dropped) = (false, Vec::new(), source.schema.clone());
+        let mut compared = None;
         match step {
             Step::Import { pass, .. } => {
                 plan_import(&source, pass, target, &mut state, plan)?;
@@ -68,19 +71,21 @@ impl Migration {
                 finish::plan_other_objects(&source.schema, &state.progress, meta, plan);
                 plan.extend(Line::LeftOut, finish::remove_dropped(&mut source, &state.progress, meta));
                 if verify {
-                    progress::plan_gaps(&source, Line::Conflict, plan);
+                    compared = Some(plan_full_comparison(&source, plan));
                 } else if !args.ignore_missing {
-                    plan.extend(Line::Conflict, finish::refuse_before_import(&source, &state, meta));
+                    compared = Some(finish::plan_unrecorded(&source, &state, meta, plan))
+                        .filter(|it| !it.is_empty());
+                    if compared.is_some() {
+                        let users =
+                            finish::remove_unrecorded_users(&mut source.schema, &state.progress, meta);
+                        plan.extend(Line::LeftOut, users);
+                    }
                 }
                 let note =
                     "the source has no continuous queries; if you dropped them there, create them again";
                 plan.extend(Line::Note, with_dropped.queries().next().is_none().then(|| note.to_owned()));
-                let is_dropped = |name: &str| source.schema.databases.iter().all(|it| it.name != name);
-                with_dropped
-                    .databases
-                    .iter_mut()
-                    .filter(|it| is_dropped(&it.name))
-                    .for_each(|it| it.continuous_queries.clear());
+                let queries = finish::remove_dropped_queries(&mut with_dropped, &source.schema);
+                plan.extend(Line::LeftOut, queries.into_iter().filter(|_| !args.ignore_missing));
                 is_last = true;
             }
             _ => {}
@@ -114,19 +119,39 @@ impl Migration {
             if let Step::Finish { verify } = step
                 && !(verify && is_final)
             {
-                queries.keep_unverified(source_end.filter(|_| verify), args.ignore_missing, target, plan);
+                // A backup may not be the source's last state, so only the operator can rely on it.
+                let needs_input = !verify
+                    && !args.ignore_missing
+                    && !source.is_backup
+                    && queries.may_keep_partial_result(target);
+                if needs_input {
+                    plan.push(
+                        Line::Note,
+                        "all values are compared first, to recompute results that may be partial",
+                    );
+                    compared = Some(plan_full_comparison(&source, plan));
+                }
+                queries.keep_unverified(
+                    source_end.filter(|_| verify || needs_input),
+                    args.ignore_missing,
+                    target,
+                    plan,
+                );
             }
             (queries, plan_subscriptions(&source.schema, target, choice, plan))
         });
-        Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })
+        Ok(Self { step, ignore_missing: args.ignore_missing, source, state, compared, containers, services })
     }
 
     /// `is_complete` says whether the plan is.
     pub(super) fn run(mut self, target: &AdminClient, work: &WorkDir, mut is_complete: bool) -> Result<bool> {
-        if self.step == (Step::Finish { verify: true }) && !self.compare(target, work, Mode::Superset)? {
-            return Err("nothing was changed; add missing values by leaving out -finish -verify, or, if \
-                        clients have changed them, finish with -ignore-missing instead of -verify"
-                .to_owned());
+        if self.compared.is_some() && !self.compare(target, work, Mode::Superset)? {
+            return Err(
+                "nothing was changed; add missing values by leaving out -finish and -verify, or, if \
+                        the import skipped them or clients have changed them, finish with -ignore-missing \
+                        and without -verify"
+                    .to_owned(),
+            );
         }
         let name = work.path().file_name().unwrap_or_default().display();
         let mut skipped =
@@ -167,13 +192,12 @@ impl Migration {
     }
 
     fn compare(&self, target: &AdminClient, work: &WorkDir, mode: Mode) -> Result<bool> {
-        verify::files(
-            &self.source,
-            &Vec::from_iter(self.source.importable_groups()),
-            target,
-            work.path(),
-            mode,
-        )
+        // The comparison skips that database, and extends to the times between groups only if it gets all.
+        let groups = self.source.importable_groups().filter(|group| {
+            group.database == MONITOR_DATABASE
+                || self.compared.as_ref().is_none_or(|it| it.contains(&group.id))
+        });
+        verify::files(&self.source, &Vec::from_iter(groups), target, work.path(), mode)
     }
 
     fn create_containers(&mut self, target: &AdminClient) -> Result<Outcome> {
@@ -229,6 +253,12 @@ impl Migration {
         }
         self.state.save_progress().map(|()| outcome)
     }
+}
+
+/// Returns the IDs of all groups. Missing files are a conflict.
+fn plan_full_comparison(source: &Source, plan: &mut Plan) -> BTreeSet<u64> {
+    progress::plan_gaps(source, Line::Conflict, plan);
+    source.groups.iter().map(|group| group.id).collect()
 }
 
 fn plan_import(

@@ -133,7 +133,10 @@ fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source>
                 "influxd (process {id}) is running on the source; stop it, or use `influxd backup -portable`"
             )
         });
-        plan.extend(if args.dry_run { Line::Note } else { Line::Conflict }, running);
+        source.is_backup = running.is_some();
+        // A plain `-finish` copies no points, and does not take these files for the final ones.
+        let is_harmless = args.dry_run || step == Step::Finish { verify: false };
+        plan.extend(if is_harmless { Line::Note } else { Line::Conflict }, running);
     }
     if args.ignore_missing {
         source.ignore_missing();

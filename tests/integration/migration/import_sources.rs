@@ -310,6 +310,8 @@ fn running_or_unsupported_source_is_refused() {
     let (is_complete, output) = import_again(&node, &[]);
     assert!(!is_complete && output.contains("conflict: influxd (process"), "{output}");
     assert!(import_again(&node, &["-dry-run"]).0 && import_again(&node, &["-meta-only"]).0);
+    let finish = |flag| import_influxdb(&node, &["-finish", flag]).0;
+    assert_eq!([finish("-verify"), finish("-ignore-missing")], [Some(1), Some(0)]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Moving data from and to InfluxDB.
 
 mod export;
+mod finish;
 mod guide;
 mod import;
 pub mod import_metadata;
