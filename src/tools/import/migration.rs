@@ -282,7 +282,7 @@ fn plan_import(
     let outdated = evidence(source, meta);
     state.progress.imported.retain(|group| !outdated.contains(group));
     state.progress.may_have_imported = false;
-    progress::plan_points(source, pass, target, state, plan)
+    progress::plan_points(source, pass, meta, target.client(), state, plan)
 }
 
 /// Returns the evidence that a complete import of `source` leaves.

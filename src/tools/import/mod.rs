@@ -49,6 +49,7 @@ mod version;
 use std::path::PathBuf;
 
 use tidemark_cli::server::ImportArgs;
+use tidemark_meta::ClusterMeta;
 
 pub(crate) use self::backups::is_influxdb_backup;
 use self::directory::Dirs;
@@ -57,8 +58,9 @@ use self::migration::Migration;
 pub(crate) use self::restore::restore_influxdb_backup;
 use self::source::Source;
 use self::state::State;
-use self::step::Step;
+use self::step::{Pass, Step};
 use crate::Result;
+use crate::common::metadata::plan_containers;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
 use crate::common::work_dir::{STATE_FILE, WorkDir};
@@ -79,8 +81,12 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         _ => Some(open_source(args, step, &mut plan)?),
     };
     let target = match args.host.is_empty() {
-        true => Target::stopped(args.config.as_ref())?,
-        false => Target::running(&args.host, &args.login)?,
+        true => Target::stopped(args.config.as_ref()),
+        false => Target::running(&args.host, &args.login),
+    };
+    let target = match (target, &source) {
+        (Err(error), Some(source)) if args.dry_run => return describe_source(source, step, &error, plan),
+        (target, _) => target?,
     };
     plan.push(Line::Target, target.to_string());
     let data_dir = target.data_dir().filter(|_| args.work.is_none());
@@ -102,6 +108,17 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         }
         Ok(is_complete)
     })
+}
+
+/// The dry run for a target that cannot be opened. Operators check a source before they stop or start one.
+fn describe_source(source: &Source, step: Step, error: &str, mut plan: Plan) -> Result<bool> {
+    plan.push(Line::Target, format!("not checked, so this plan is for an empty server: {error}"));
+    let meta = ClusterMeta::default();
+    plan_containers(&source.schema, &meta, &mut plan);
+    if step != Step::Metadata {
+        progress::plan_points(source, Pass::Resume, &meta, None, &State::default(), &mut plan)?;
+    }
+    plan.carry_out(true, Ok)
 }
 
 /// Lists the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.

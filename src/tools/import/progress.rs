@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_cli::outln;
+use tidemark_meta::ClusterMeta;
 
 use super::estimate;
 use super::importer::{Completed, tasks_on_target};
@@ -13,7 +14,6 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
 use crate::common::shard_groups::RequiredRange;
-use crate::common::target::Target;
 use crate::common::units::format_size;
 
 /// Adds what the source lacks. What `-ignore-missing` would accept gets lines of this `kind`.
@@ -32,13 +32,14 @@ pub(super) fn plan_gaps(source: &Source, kind: Line, plan: &mut Plan) {
 pub(super) fn plan_points(
     source: &Source,
     pass: Pass,
-    target: &Target,
+    meta: &ClusterMeta,
+    client: Option<&AdminClient>,
     state: &State,
     plan: &mut Plan,
 ) -> Result<()> {
     let (mut lines, mut groups) = (BTreeMap::<_, (usize, u64)>::new(), Vec::new());
     for group in source.importable_groups() {
-        let tasks = tasks_on_target(group, &target.meta, pass == Pass::Replace);
+        let tasks = tasks_on_target(group, meta, pass == Pass::Replace);
         let records = Vec::from_iter(tasks.iter().filter_map(|task| state.task(task.id)));
         let is_done = !tasks.is_empty() && records.iter().filter(|it| it.is_done).count() == tasks.len();
         let kind = if pass == Pass::Replace && !group.is_partial() { Line::Replace } else { Line::Add };
@@ -59,7 +60,7 @@ pub(super) fn plan_points(
         plan.push(kind, format!("{database}.{policy}: {count} shard groups, {}{detail}", format_size(bytes)));
     }
     plan_gaps(source, Line::Missing, plan);
-    estimate::plan(&groups, target.client().map(AdminClient::free_space).transpose()?, plan);
+    estimate::plan(&groups, client.map(AdminClient::free_space).transpose()?, plan);
     Ok(())
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let expired = source.groups.extract_if(.., |group| expiry.is_expired(&group.required_range()));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
-    progress::plan_points(&source, pass, target, &state, &mut plan)?;
+    progress::plan_points(&source, pass, &target.meta, target.client(), &state, &mut plan)?;
     let containers = plan_containers(&source.schema, &target.meta, &mut plan);
     let queries =
         Queries::plan(&source.schema, target, ExistingResults::Keep, &source.missing_ranges(), &mut plan);

@@ -220,6 +220,17 @@ fn dry_run_and_refusal_change_nothing() {
 }
 
 #[test]
+fn dry_run_checks_the_source_even_if_the_target_cannot_be_opened() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    // Without `-host`, the server must be stopped.
+    let run = || Run::of(command(&node, &["import-influxdb", "-dry-run"]).arg(&backup.path));
+    run().succeeds().prints("target: not checked").prints("add: d.autogen");
+    std::fs::remove_file(backup.files("gz").remove(0)).expect("failed to remove the archive");
+    run().fails_with("MISSING");
+}
+
+#[test]
 fn corrupt_state_file_is_reported_and_a_torn_one_resumes() {
     let unfinished = UnfinishedImport::new();
     let path = unfinished.backup.sibling("tidemark-move-in/import.state");
