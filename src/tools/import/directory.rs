@@ -24,7 +24,7 @@ pub(super) struct Dirs {
     wal: PathBuf,
 }
 
-pub(super) fn list(dirs: Dirs) -> Result<Inventory> {
+pub(super) fn list(dirs: &Dirs) -> Result<Inventory> {
     let metadata_path = dirs.meta.join("meta.db");
     let metadata = InfluxMeta::read(&read_metadata_file(&metadata_path)?)
         .map_err(|error| failed_to("decode", &metadata_path)(error.0))?;
@@ -32,9 +32,10 @@ pub(super) fn list(dirs: Dirs) -> Result<Inventory> {
     let shards = dirs.shards(&metadata, &mut notes)?;
     let files = shards.values().flat_map(|shard| shard.files.tsm.iter().chain(&shard.files.wal));
     let written_at = files.filter_map(|path| modified_at(path)).max();
+    let data = dirs.data.clone();
     let explain_absence = Box::new(move |shard: ListedShard<'_>| {
         // Creating or removing a shard's directory updates the modification time of its parent.
-        let parent = dirs.data.join(shard.database).join(shard.policy);
+        let parent = data.join(shard.database).join(shard.policy);
         match modified_at(&parent).is_some_and(|modified| modified < shard.group.start) {
             true => Absence::NeverWritten,
             false => Absence::Lost(parent.join(shard.id.to_string())),

@@ -124,16 +124,17 @@ fn describe_source(source: &Source, step: Step, error: &str, mut plan: Plan) -> 
 /// Lists the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.
 fn list_source(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
     let path = &args.source;
-    if !path.join("meta/meta.db").is_file() && backups::has_version_1(path) {
-        version::choose(args, &[], plan)?;
-        return backups::list(path, None, None);
+    let dirs = match !path.join("meta/meta.db").is_file() && backups::has_version_1(path) {
+        true => None,
+        false => Some(Dirs::find(path).or_else(|error| version::refuse_alone(path, &[]).and(Err(error)))?),
+    };
+    let storage = Vec::from_iter(dirs.iter().flat_map(Dirs::paths));
+    if dirs.as_ref().is_some_and(Dirs::lacks_metadata) {
+        version::refuse_alone(path, &storage)?;
     }
-    let dirs = Dirs::find(path).or_else(|error| version::refuse_alone(path, &[]).and(Err(error)))?;
-    match dirs.lacks_metadata() {
-        true => version::refuse_alone(path, &dirs.paths())?,
-        false => version::choose(args, &dirs.paths(), plan)?,
-    }
-    directory::list(dirs)
+    let inventory = dirs.as_ref().map_or_else(|| backups::list(path, None, None), directory::list);
+    version::choose(args, &storage, inventory.as_ref().ok().and_then(|it| it.written_at), plan)?;
+    inventory
 }
 
 fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source> {

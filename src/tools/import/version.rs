@@ -2,13 +2,14 @@
 //!
 //! `influxd upgrade` copies the 1.x files and leaves them in place, where they look like a complete server
 //! but lack every later write. 2.x files *beside* a source therefore stop the import until a flag chooses.
-//! Those that are only *nearby* may belong to an unrelated server, and get a note.
+//! So do those in the upgrade's default *sibling* directory, if they are newer than the source. Others that are
+//! nearby may belong to an unrelated server, and get a note.
 
 use std::path::{Path, PathBuf};
 
 use tidemark_cli::server::{ImportArgs, InfluxdbVersion};
 
-use super::source::{entries, read_metadata_file};
+use super::source::{entries, modified_at, read_metadata_file};
 use crate::Result;
 use crate::common::plan::{Line, Plan};
 
@@ -21,11 +22,18 @@ const PATH_KEYS: [&str; 2] = ["bolt-path", "engine-path"];
 const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark -import \
                       -database NAME -path FILE`";
 
-/// Fails if a 1.x source has 2.x files beside it and no flag chooses. `storage` has its `meta`, `data` and
-/// `wal` directories, unless it is a backup.
-pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> Result<()> {
+/// Fails if 2.x files may have superseded a 1.x source, and no flag chooses. `storage` has its `meta`, `data`
+/// and `wal` directories, unless it is a backup. It last ran at `written_at`, if that is known.
+pub(super) fn choose(
+    args: &ImportArgs,
+    storage: &[&Path],
+    written_at: Option<i64>,
+    plan: &mut Plan,
+) -> Result<()> {
     let roots = roots(&args.source, storage);
-    match (find_beside(&args.source, &roots), args.influxdb_version) {
+    let sibling = find_sibling(&roots);
+    let newer = sibling.clone().filter(|path| modified_at(path) > written_at);
+    match (find_beside(&args.source, &roots).or(newer), args.influxdb_version) {
         (Some(found), None) => {
             return Err(format!(
                 "nothing was changed, because {} is from InfluxDB 2.x, so the 1.x files may lack everything \
@@ -43,7 +51,8 @@ pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> R
                     found.display()
                 )
             };
-            plan.extend(Line::Note, find_nearby(&roots).map(note));
+            let above = || roots.iter().flat_map(|root| root.ancestors()).find_map(bolt_file);
+            plan.extend(Line::Note, sibling.or_else(above).map(note));
         }
     }
     Ok(())
@@ -53,7 +62,7 @@ pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> R
 pub(super) fn refuse_alone(source: &Path, storage: &[&Path]) -> Result<()> {
     let (roots, name) = (roots(source, storage), source.file_name().unwrap_or_default().to_string_lossy());
     let is_config = || read_text(source).is_some_and(|text| PATH_KEYS.iter().any(|key| text.contains(key)));
-    let is_own_file = source.is_file() && (is_metadata(&name) || is_config());
+    let is_own_file = source.is_file() && (backup_time(&name).is_some() || is_config());
     let mut ancestors = roots.iter().flat_map(|root| root.ancestors());
     let found = (is_own_file.then(|| source.to_owned()))
         .or_else(|| find_beside(source, &roots))
@@ -67,9 +76,9 @@ pub(super) fn refuse_alone(source: &Path, storage: &[&Path]) -> Result<()> {
     })
 }
 
-/// Fails if `dir` has any 2.x files.
+/// Fails if `dir` has a 2.x backup.
 pub(super) fn refuse_in(dir: &Path) -> Result<()> {
-    find_in(dir).map_or(Ok(()), |found| Err(unsupported(&found)))
+    any_bolt_file(dir).map_or(Ok(()), |found| Err(unsupported(&found)))
 }
 
 /// Returns the time in the names of a 2.x backup's files, if `name` is its Bolt database.
@@ -90,7 +99,7 @@ fn roots(source: &Path, storage: &[&Path]) -> Vec<PathBuf> {
 }
 
 fn find_beside(source: &Path, roots: &[PathBuf]) -> Option<PathBuf> {
-    roots.iter().find_map(|root| find_in(root)).or_else(|| {
+    roots.iter().find_map(|root| find_in(root)).or_else(|| any_bolt_file(source)).or_else(|| {
         // The package's upgrade writes this file next to `influxdb.conf`, wherever the 1.x data is.
         let path = Some(source).filter(|it| it.is_file())?.with_file_name("config.toml");
         let table: toml::Table = read_text(&path)?.parse().ok()?;
@@ -100,11 +109,11 @@ fn find_beside(source: &Path, roots: &[PathBuf]) -> Option<PathBuf> {
 }
 
 /// `influxd upgrade` turns `.influxdb` into `.influxdbv2`, and the container `influxdb` into `influxdb2`.
-fn find_nearby(roots: &[PathBuf]) -> Option<PathBuf> {
+fn find_sibling(roots: &[PathBuf]) -> Option<PathBuf> {
     roots.iter().find_map(|root| {
         let name = root.file_name()?.display();
         let siblings = ["2", "v2"].map(|suffix| root.with_file_name(format!("{name}{suffix}")));
-        siblings.iter().map(PathBuf::as_path).chain(root.ancestors()).find_map(bolt_file)
+        siblings.iter().find_map(|dir| bolt_file(dir))
     })
 }
 
@@ -112,16 +121,16 @@ fn find_in(dir: &Path) -> Option<PathBuf> {
     // The default location, in the home directory of the package's user.
     let default = dir.join(".influxdbv2");
     let is_unreadable = default.is_dir() && default.join(BOLT_FILE).try_exists().is_err();
-    let listed = || entries(dir).ok()?.into_iter().find(|(name, path)| is_metadata(name) && !path.is_dir());
     bolt_file(dir)
-        .or_else(|| Some(listed()?.1))
         .or_else(|| engine(&dir.join("engine")))
         .or_else(|| bolt_file(&default))
         .or(is_unreadable.then_some(default))
 }
 
-fn is_metadata(name: &str) -> bool {
-    backup_time(name).is_some() || name == "influxd.sqlite"
+/// Other programs use this extension too, so it counts only in a directory that the operator has named.
+fn any_bolt_file(dir: &Path) -> Option<PathBuf> {
+    let mut files = entries(dir).ok()?.into_iter().filter(|(_, path)| !path.is_dir());
+    files.find_map(|(name, path)| backup_time(&name).map(|_| path))
 }
 
 fn bolt_file(dir: &Path) -> Option<PathBuf> {

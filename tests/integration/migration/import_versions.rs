@@ -62,6 +62,9 @@ fn version_2_files_are_found_however_the_source_is_named() {
         "etc/influxdb.conf",
     );
     directory(r#"touch elsewhere; echo 'bolt-path = "elsewhere"' >etc/config.toml"#, "etc/influxdb.conf");
+    for sibling in ["old2", "oldv2"] {
+        directory(&format!("mkdir {sibling}; touch -d tomorrow {sibling}/influxd.bolt"), "old");
+    }
     check(Format::Portable, BACKUP, "old");
     check(Format::Legacy, BACKUP, "old");
 }
@@ -69,9 +72,7 @@ fn version_2_files_are_found_however_the_source_is_named() {
 #[test]
 fn version_2_files_that_may_be_unrelated_are_noted() {
     let node = Node::start(QUIET);
-    for script in
-        ["mkdir old2; touch old2/influxd.bolt", "mkdir oldv2; touch oldv2/influxd.bolt", "touch influxd.bolt"]
-    {
+    for script in ["mkdir old2; touch -d yesterday old2/influxd.bolt", "touch influxd.bolt"] {
         import(&source(Format::Directory, script, "old"), &node, "")
             .succeeds()
             .prints("is from InfluxDB 2.x");
