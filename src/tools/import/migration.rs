@@ -124,19 +124,17 @@ impl Migration {
                     && !args.ignore_missing
                     && !source.is_backup
                     && queries.may_keep_partial_result(target);
+                let mut verified_until = source_end.filter(|_| verify);
                 if needs_input {
                     plan.push(
                         Line::Note,
                         "all values are compared first, to recompute results that may be partial",
                     );
                     compared = Some(plan_full_comparison(&source, plan));
+                    // A copy of older files has new modification times.
+                    verified_until = source_end.min(verify::newest_time(&source));
                 }
-                queries.keep_unverified(
-                    source_end.filter(|_| verify || needs_input),
-                    args.ignore_missing,
-                    target,
-                    plan,
-                );
+                queries.keep_unverified(verified_until, args.ignore_missing, target, plan);
             }
             (queries, plan_subscriptions(&source.schema, target, choice, plan))
         });
@@ -152,6 +150,14 @@ impl Migration {
                         and without -verify"
                     .to_owned(),
             );
+        }
+        if self.compared.is_some()
+            && !self.ignore_missing
+            && self.services.as_ref().is_some_and(|(queries, _)| queries.keeps_partial_result(target))
+        {
+            return Err("nothing was changed, because a window of a continuous query ended during the \
+                        comparison; run the same command again"
+                .to_owned());
         }
         let name = work.path().file_name().unwrap_or_default().display();
         let mut skipped =

@@ -1,7 +1,7 @@
 //! Tests what `import-influxdb -finish` proves by itself, without `-verify`.
 
 use std::fs::File;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tidemark_engine::model::ColumnData;
 
@@ -88,13 +88,15 @@ fn finish_recomputes_a_partial_result_only_from_verified_input() {
     let (source, target, hour) = import_open_windows(1, 3);
     execute(&target, "DELETE FROM m");
     import(&source, &target, "-finish").fails_with("1 missing");
-    // This result is newer than the files, so they are not the final ones.
+    // This result is newer than the files' values, so they are only a recent copy of older files.
+    let copy = File::open(source.files("tsm").remove(0));
+    copy.and_then(|file| file.set_modified(SystemTime::now())).expect("failed to set the time");
     write(&target, "d", &[&format!("m v=7 {hour}"), &format!("n v=5 {}", hour + 1)]);
     import(&source, &target, "-finish").fails_with("computes open windows");
-    assert_shows(&target, "SELECT sum(v) FROM n", ",105]]");
+    assert_shows(&target, "SELECT sum(v) FROM d..n", ",105]]");
     execute(&target, &format!("DELETE FROM n WHERE time > {hour}h"));
     import(&source, &target, "-finish").succeeds();
-    assert_shows(&target, "SELECT sum(v) FROM n", ",7]]");
+    assert_shows(&target, "SELECT sum(v) FROM d..n", ",7]]");
 }
 
 #[test]

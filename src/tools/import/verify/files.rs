@@ -17,6 +17,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::metadata::{ContinuousQuery, Database, look_back};
+use crate::common::temp_dir::TempDir;
 use crate::import::merged_input::{Diagnostics, Inputs, Series, Values as Stored};
 use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
@@ -46,6 +47,16 @@ pub(crate) fn files(
         }
     }
     Ok(report.print(false))
+}
+
+/// Returns the time of the newest value in the latest shard groups, if they can be read.
+pub(crate) fn newest_time(source: &Source) -> Option<i64> {
+    let (scratch, latest) = (TempDir::new().ok()?, source.importable_groups().next()?.start);
+    let ends = source.importable_groups().filter(|group| group.end > latest).filter_map(|group| {
+        let extent = Files::open(&[group], scratch.path()).ok()?.survey(&mut BTreeSet::new(), 0..0);
+        (!extent.is_empty()).then(|| extent.end - 1)
+    });
+    ends.max()
 }
 
 fn compare_policy(

@@ -16,7 +16,7 @@ mod report;
 mod running;
 mod server;
 
-pub(super) use files::files;
+pub(super) use files::{files, newest_time};
 pub(super) use running::{is_url, running};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
