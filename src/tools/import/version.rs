@@ -2,8 +2,8 @@
 //!
 //! `influxd upgrade` copies the 1.x files and leaves them in place, where they look like a complete server
 //! but lack every later write. 2.x files *beside* a source therefore stop the import until a flag chooses.
-//! So do those in the upgrade's default *sibling* directory, if they are newer than the source. Others that are
-//! nearby may belong to an unrelated server, and get a note.
+//! So do those in the upgrade's default *sibling* directory, if they are newer than the source. Others that
+//! are nearby may belong to an unrelated server, and get a note.
 
 use std::path::{Path, PathBuf};
 
@@ -19,8 +19,8 @@ const BOLT_FILE: &str = "influxd.bolt";
 /// The keys of a 2.x configuration file that locate its data.
 const PATH_KEYS: [&str; 2] = ["bolt-path", "engine-path"];
 
-const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark -import \
-                      -database NAME -path FILE`";
+const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark \
+                      -import -database NAME -path FILE`";
 
 /// Fails if 2.x files may have superseded a 1.x source, and no flag chooses. `storage` has its `meta`, `data`
 /// and `wal` directories, unless it is a backup. It last ran at `written_at`, if that is known.
