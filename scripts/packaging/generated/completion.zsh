@@ -117,13 +117,14 @@ _tidemark_words() {
         'tidemarkd inspect -path') ;;
         'tidemarkd inspect flags') echo '-config -database -db -retention -rp -snapshot -time -cluster -fill-gaps -measurements -values -path -compressed -help' ;;
         'tidemarkd import-influxdb') ;;
+        'tidemarkd import-influxdb -influxdb-version') ;;
         'tidemarkd import-influxdb -config') ;;
         'tidemarkd import-influxdb -host') ;;
         'tidemarkd import-influxdb -username') ;;
         'tidemarkd import-influxdb -password') ;;
         'tidemarkd import-influxdb -work') ;;
         'tidemarkd import-influxdb -subscriptions') ;;
-        'tidemarkd import-influxdb flags') echo '-config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -reimport -verify -replace -subscriptions -dry-run -help' ;;
+        'tidemarkd import-influxdb flags') echo '-influxdb-version -config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -reimport -verify -replace -subscriptions -dry-run -help' ;;
         'tidemarkd export-influxdb') ;;
         'tidemarkd export-influxdb -config') ;;
         'tidemarkd export-influxdb -backup') ;;
