@@ -92,7 +92,8 @@ pub struct AffectedRange {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// The text of each entry of `problem_list`, except for loss and corruption, which waiting may not end.
+    /// The text of each entry of `problem_list`, except for loss, corruption and the problems of services,
+    /// which waiting may not end.
     pub problems: Vec<String>,
     /// Empty if the cluster is healthy. Absent below feature level 5.
     #[serde(default)]

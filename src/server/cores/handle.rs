@@ -38,6 +38,7 @@ use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
+use super::service_problems::ServiceProblems;
 use super::time_bounds::{Now, TimeBounds};
 
 /// The most cores that are woken on the guess that a query needs them: those of the narrowest shard group.
@@ -76,6 +77,7 @@ struct Inner {
     runtime: Runtime,
     view: View,
     counters: Counters,
+    service_problems: ServiceProblems,
     gauges: SharedGauges,
     /// The random initial value of this core's schema change counter.
     schema_change_base: u64,
@@ -120,6 +122,7 @@ impl Cores {
             runtime,
             view,
             counters: Counters::default(),
+            service_problems: ServiceProblems::default(),
             gauges: endpoint.gauges.clone(),
             schema_change_base,
             clock,
@@ -170,6 +173,10 @@ impl Cores {
 
     pub(crate) fn counters(&self) -> &Counters {
         &self.0.counters
+    }
+
+    pub(crate) fn service_problems(&self) -> &ServiceProblems {
+        &self.0.service_problems
     }
 
     /// Returns the number of connections assigned to each core.

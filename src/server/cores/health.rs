@@ -4,6 +4,8 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::admin::Problem;
 use tidemark_runtime::SharedAtomics;
 
+use super::service_problems::ServiceProblem;
+
 /// Each peer calls once a second, and a starting node collects the callers at least every few seconds.
 const CALLERS_MAX: usize = 256;
 
@@ -13,6 +15,7 @@ pub struct CoreHealth {
     /// The peers to which the core's connection has failed, each with the error.
     pub broken_links: Vec<(NodeId, String)>,
     pub corrupt_shards: Vec<ShardId>,
+    pub service_problems: Vec<(ServiceProblem, String)>,
 }
 
 /// The last assessment of the cluster by this node.

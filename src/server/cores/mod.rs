@@ -38,6 +38,7 @@ pub(crate) mod request;
 mod scans;
 pub(crate) mod schema_grants;
 pub mod serve;
+pub(crate) mod service_problems;
 pub mod start;
 mod time_bounds;
 mod type_resets;

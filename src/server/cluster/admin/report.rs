@@ -12,6 +12,7 @@ use tidemark_meta::{ClusterMeta, RaftStatus};
 
 use super::SHARDS_PER_YIELD;
 use crate::cluster::health::faults::{self, CORE_TIMEOUT, Fault};
+use crate::cluster::replication::status::Trailing;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{CopyProgress, CoreReply, CoreRequest, Cores, FileRequest};
 
@@ -69,9 +70,11 @@ pub(crate) struct Details {
     /// Its replicas that have a corrupt file, sorted.
     pub corrupt_shards: Vec<ShardId>,
     pub lacks_lease: bool,
+    /// At most one of each kind. They are not among `faults`, which release 0.2.0 would wait for.
+    pub service_problems: Trailing<Vec<Fault>>,
 }
 
-binary_struct!(Details { faults, broken_links, corrupt_shards, lacks_lease });
+binary_struct!(Details { faults, broken_links, corrupt_shards, lacks_lease, service_problems });
 
 /// The end of a report, which nodes below feature level 5 omit.
 #[derive(Debug, Clone, Default)]
@@ -95,6 +98,10 @@ impl NodeReport {
                 self.problem.iter().map(|text| faults::from_released_text(self.is_fenced, text)).collect()
             }
         }
+    }
+
+    pub(crate) fn service_problems(&self) -> &[Fault] {
+        self.details.0.as_ref().map_or(&[], |details| &details.service_problems.0)
     }
 
     /// Returns the error if the node cannot reach `peer`. It is empty if the node has not given one.
@@ -152,13 +159,19 @@ async fn local_report(cores: &Cores) -> Option<NodeReport> {
         zip(free_space, zip(faults::all(cores), join_all(parts.collect()))).await;
     let (mut used_bytes, mut hint_bytes) = (0, 0);
     let (mut broken_links, mut corrupt_shards) = (BTreeMap::new(), Vec::new());
+    let mut service_causes = BTreeMap::new();
     for (stats, health) in parts.into_iter().flatten() {
         let (stats, health) = (stats.ok()?, health.ok()?);
         used_bytes += stats.store.tsm_bytes_now + stats.store.wal_bytes_now;
         hint_bytes += stats.counters.hint_bytes_now;
         broken_links.extend(health.broken_links);
         corrupt_shards.extend(health.corrupt_shards);
+        for (kind, cause) in health.service_problems {
+            service_causes.entry(kind).or_insert(cause);
+        }
     }
+    let service_problems = service_causes.into_iter().map(|(kind, cause)| Fault { kind: kind.into(), cause });
+    let service_problems = Trailing(service_problems.collect());
     corrupt_shards.sort_unstable();
     let (broken_links, lacks_lease) = (broken_links.into_iter().collect(), !cores.has_lease());
     let (meta, progress, now_ns) =
@@ -179,7 +192,13 @@ async fn local_report(cores: &Cores) -> Option<NodeReport> {
         used_bytes,
         hint_bytes,
         free_bytes: free_space.and_then(|response| decode_exact(&response.ok()?).ok()),
-        details: OptionalDetails(Some(Details { faults, broken_links, corrupt_shards, lacks_lease })),
+        details: OptionalDetails(Some(Details {
+            faults,
+            broken_links,
+            corrupt_shards,
+            lacks_lease,
+            service_problems,
+        })),
     })
 }
 

@@ -4,6 +4,8 @@
 
 use tidemark_meta::admin::{Problem, Severity};
 
+use crate::cores::service_problems::ServiceProblem;
+
 /// Defines [`Kind`] from each kind's name, severity, log message and next step.
 macro_rules! kinds {
     ($($kind:ident = $name:literal, $severity:ident, $title:literal, $next_step:literal;)*) => {
@@ -76,8 +78,21 @@ kinds! {
         "check the disk; other replicas repair the shard, and without any, restore it from a backup";
     DataLoss = "data_loss", Critical, "writes may have been lost",
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
+    SubscriptionDropping = "subscription_dropping", Warning, "a subscription is dropping points",
+        "find it with SHOW STATS FOR 'subscriber' on that node, whose log has the cause; then resend the points";
+    ContinuousQueryFailing = "continuous_query_failing", Warning, "a continuous query is failing",
+        "SHOW DIAGNOSTICS FOR 'continuous_queries' has the query and its error";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
+}
+
+impl From<ServiceProblem> for Kind {
+    fn from(problem: ServiceProblem) -> Self {
+        match problem {
+            ServiceProblem::SubscriptionDropping => Self::SubscriptionDropping,
+            ServiceProblem::ContinuousQueryFailing => Self::ContinuousQueryFailing,
+        }
+    }
 }
 
 impl Kind {
@@ -86,9 +101,12 @@ impl Kind {
     }
 
     /// Returns whether `cluster status` exits with 2 for `problem`. Scripts wait for 0, and only then review
-    /// what was lost. A corrupt replica that others can repair also makes its shard under-replicated.
+    /// what was lost. A corrupt replica that others can repair also makes its shard under-replicated. The
+    /// problem of a service does not affect replication.
     pub(crate) fn is_worth_waiting_for(problem: &Problem) -> bool {
-        !Self::DataLoss.matches(problem) && !Self::Corruption.matches(problem)
+        let others =
+            [Self::DataLoss, Self::Corruption, Self::SubscriptionDropping, Self::ContinuousQueryFailing];
+        !others.iter().any(|kind| kind.matches(problem))
     }
 
     pub(crate) fn matches(self, problem: &Problem) -> bool {

@@ -5,9 +5,9 @@
 //!   │
 //!   ▼
 //! each node's report ──► overview ──► problems ──► cluster status, SHOW PROBLEMS, the console
-//!                                        │
-//!                                        ▼
-//!                                     monitor ──► metrics, the log
+//!   ▲                                    │
+//!   │                                    ▼
+//! service problems                    monitor ──► metrics, the log
 //! ```
 //!
 //! [`kind`] has the table of all problems. [`readiness`] decides when a restarted node becomes ready.

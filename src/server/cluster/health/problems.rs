@@ -46,6 +46,7 @@ pub(crate) async fn assess(overview: &Overview, monitor_database: &str) -> Asses
     let mut problems = of_nodes(overview);
     problems.extend(of_shards);
     problems.extend(of_losses(&overview.meta));
+    problems.extend(of_services(overview));
     problems.sort_by_key(|problem| problem.severity);
     Assessment { problems, shards }
 }
@@ -71,6 +72,12 @@ pub(crate) fn of_nodes(overview: &Overview) -> Vec<Problem> {
     }));
     problems.extend(of_raft(overview, &raft));
     problems
+}
+
+fn of_services(overview: &Overview) -> impl Iterator<Item = Problem> {
+    overview.reports.iter().flat_map(move |(node, report)| {
+        report.service_problems().iter().map(move |fault| of_fault(&overview.meta, *node, fault))
+    })
 }
 
 fn of_fault(meta: &ClusterMeta, node: NodeId, fault: &Fault) -> Problem {

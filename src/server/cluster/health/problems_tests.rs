@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
 use tidemark_meta::MetaError;
 use tidemark_meta::admin::Problem;
@@ -13,9 +13,12 @@ use super::monitor::{Event, ProblemLog};
 use super::names::node_name;
 use super::problems::assess;
 use super::ranges::Ranges;
+use crate::cluster::admin::can_stop::can_stop;
 use crate::cluster::admin::overview::Overview;
 use crate::cluster::admin::report::{Details, NodeReport};
+use crate::cluster::admin::status::status;
 use crate::cluster::admin::tests::{cluster, with_report};
+use crate::cluster::replication::status::Trailing;
 
 fn problems(overview: &Overview, monitor_database: &str) -> Vec<Problem> {
     block_on(assess(overview, monitor_database)).problems
@@ -71,6 +74,28 @@ fn nodes_and_shards_are_listed_by_their_state() {
         Overview { missed_deletes: [NodeId(2)].into(), ..cluster("uuu", 3) },
         &["shards_under_replicated db2"],
     );
+}
+
+fn failing_query() -> Details {
+    let fault = Fault { kind: Kind::ContinuousQueryFailing, cause: "a query has failed".to_owned() };
+    Details { service_problems: Trailing(vec![fault]), ..Details::default() }
+}
+
+#[test]
+fn service_problem_is_listed_but_delays_no_command() {
+    let overview = with_details(cluster("uuu", 3), 2, failing_query());
+    assert!(block_on(can_stop(&overview, NodeId(1))).can_stop);
+    assert!(block_on(status(&overview, "")).problems.is_empty());
+    assert_eq!(super::problems::of_nodes(&overview), []);
+    check(overview, &["continuous_query_failing db2"]);
+}
+
+#[test]
+fn service_problems_follow_the_released_details() {
+    type Released = ((Vec<Fault>, Vec<(NodeId, String)>), (Vec<ShardId>, bool));
+    let released = Released::default();
+    assert_eq!(decode_exact::<Details>(&encode(&released)).map(|it| it.service_problems.0), Ok(Vec::new()));
+    assert_eq!(decode_prefix(&encode(&failing_query())), Ok(released));
 }
 
 #[test]

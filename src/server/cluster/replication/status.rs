@@ -76,7 +76,7 @@ pub(crate) struct ReplicationStatus {
     pub shared_age_ns: Trailing<Option<u64>>,
 }
 
-/// A field that release b23b4cde omits.
+/// A field at the end of a message, which earlier releases omit.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Trailing<T>(pub T);
 

@@ -236,6 +236,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::CoreHealth => CoreReply::CoreHealth(CoreHealth {
                 broken_links: self.services.broken_links(),
                 corrupt_shards: self.corruption.shards().into_iter().collect(),
+                service_problems: self.cores.service_problems().list(),
             }),
             CoreRequest::ClusterHealth => CoreReply::ClusterHealth(self.services.cluster_health()),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
