@@ -177,6 +177,21 @@ fn delete_covers_only_its_bucket_range_and_predicate() {
 }
 
 #[test]
+fn delete_with_equal_bounds_covers_that_instant() {
+    let (_node, client) = node_with_two_policies();
+    assert_eq!(client.write("db=db", "m v=1 1\nm v=2 2\nm v=3 3").status, 204);
+    for (start, stop, left) in [
+        ("0001-01-01T00:00:00Z", "0001-01-01T00:00:00Z", json!([[1, 1], [2, 2], [3, 3]])),
+        ("9999-01-01T00:00:00Z", "9999-01-01T00:00:00Z", json!([[1, 1], [2, 2], [3, 3]])),
+        ("1970-01-01T00:00:00.000000002Z", "1970-01-01T01:00:00.000000002+01:00", json!([[1, 1], [3, 3]])),
+        ("1970-01-01T00:00:00.000000002Z", "1970-01-01T00:00:00.000000003Z", json!([[1, 1], [3, 3]])),
+    ] {
+        send(&client, "POST /api/v2/delete?bucket=db", json!({"start": start, "stop": stop}), 204);
+        assert_eq!(rows(&client, "SELECT v FROM m"), left, "{start} to {stop}");
+    }
+}
+
+#[test]
 fn cross_site_requests_cannot_change_buckets() {
     let (_node, client) = node_with_two_policies();
     for (method, path, body) in [

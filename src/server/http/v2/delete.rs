@@ -42,7 +42,9 @@ impl Http {
         }
         request.require(Privilege::Write, bucket.database)?;
         let body: DeleteBody = request.read_json(body).await?;
-        let time = parse_time("start", &body.start)?..parse_time("stop", &body.stop)?;
+        let (start, stop) = (parse_time("start", &body.start)?, parse_time("stop", &body.stop)?);
+        // `stop` is excluded, as in InfluxDB 1. Clients of InfluxDB 2 name one instant with equal bounds.
+        let time = clamp(start)..clamp(if start == stop { stop + 1 } else { stop });
         if time.start > time.end {
             return Err(ApiError::bad_request(format!("start {} is after stop {}", body.start, body.stop)));
         }
@@ -54,13 +56,17 @@ impl Http {
     }
 }
 
-/// Converts an RFC 3339 time to nanoseconds. It saturates, because clients write "forever" as the year 9999.
-fn parse_time(name: &str, text: &str) -> Result<i64, ApiError> {
+/// Converts an RFC 3339 time to nanoseconds.
+fn parse_time(name: &str, text: &str) -> Result<i128, ApiError> {
     let time = chrono::DateTime::parse_from_rfc3339(text).map_err(|error| {
         ApiError::bad_request(format!("invalid {name} {text:?}, expected an RFC 3339 time: {error}"))
     })?;
-    let nanoseconds = time.timestamp_nanos_opt().unwrap_or(time.timestamp().signum() * i64::MAX);
-    Ok(nanoseconds.max(TimeRange::ALL.start))
+    Ok(i128::from(time.timestamp()) * 1_000_000_000 + i128::from(time.timestamp_subsec_nanos()))
+}
+
+/// Limits a time to the valid range, because clients write "forever" as the year 9999.
+fn clamp(nanoseconds: i128) -> i64 {
+    nanoseconds.clamp(TimeRange::ALL.start.into(), i64::MAX.into()) as i64
 }
 
 /// Decodes a body as far as its statement. Returns the memory that the request is charged.
