@@ -92,7 +92,7 @@ fn types_larger_than_the_pool_do_not_stop_writes() {
     with_store(async |store, _| {
         store.register_fields(GROUP, fields(300, FieldType::Float)).await.expect("failed to register");
         write(store, &point(&[0]), 1, 0).await.expect("write failed");
-        assert_eq!(store.check_writable().await, Ok(()));
+        assert_eq!(store.back_pressure(), None);
     });
 }
 

@@ -39,8 +39,8 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Returns the error that a write would get now if the store is read-only or closing, a pool is full, or
-    /// the disk is low on space.
+    /// Returns the error that a write would get now if the store is read-only or closing, or the disk is low
+    /// on space. A full pool is no error, because writes wait for it; see [`Store::back_pressure`].
     pub async fn check_writable(&self) -> Result<()> {
         let inner = &*self.0;
         if let Some(error) = self.read_only_error() {
@@ -48,12 +48,6 @@ impl<D: Disk> Store<D> {
         }
         if inner.is_closing.get() {
             return Err(Error::Closed);
-        }
-        if inner.pools.write.is_full() {
-            return Err(inner.pools.write.full_error());
-        }
-        if self.is_index_full() {
-            return Err(inner.pools.index.full_error());
         }
         match inner.wal.get() {
             Some(_) if inner.space.is_full.get() => self.check_disk_space().await,

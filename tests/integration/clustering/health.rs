@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
 use crate::clustering::cluster_commands::wait_for_answer;
-use crate::support::{Node, free_port, wait_until};
+use crate::support::repository::find_files;
+use crate::support::{Client, Node, free_port, wait_until};
 
 /// Returns the statuses of `/ready`, `/ready?for=read` and `/health`.
 fn checks(node: &Node) -> [u16; 3] {
@@ -87,6 +88,53 @@ fn second_of_two_nodes_stays_ready_without_the_voter() {
     wait_for_log(&second, "lost contact with a majority of the voters");
     assert_eq!((checks(&second), metric(&second, "meta_leader_id")), ([200; 3], 0.0));
     write(&second, "d");
+}
+
+fn small_node() -> Node {
+    let node = Node::start("[monitor]\nstore-enabled = false\n[engine]\ncores = 1\nmemory = \"64m\"");
+    node.client().query("", "CREATE DATABASE d");
+    node
+}
+
+/// Writes 3,000 series that no other `batch` has, and returns whether they were stored.
+fn write_new_series(client: &Client, batch: u32) -> bool {
+    let line = |at| format!("m,request={batch}-{at:0100} v=1 1\n");
+    let reply = client.write("db=d", &String::from_iter((0..3000).map(line)));
+    assert!(matches!(reply.status, 204 | 503), "{}", reply.body);
+    reply.status == 204
+}
+
+#[test]
+fn checks_pass_while_writes_wait_for_snapshots() {
+    let node = small_node();
+    let client = &node.client();
+    std::thread::scope(|scope| {
+        let load = |first: u32| (first..first + 10).for_each(|batch| _ = write_new_series(client, batch));
+        let writers = [0, 10, 20, 30].map(|first| scope.spawn(move || load(first)));
+        while !writers.iter().all(|writer| writer.is_finished()) {
+            let reply = client.request("GET", "/ready", &[], b"");
+            // A busy machine can keep the core from responding.
+            assert!(reply.status == 200 || reply.body.contains("not responding"), "{}", reply.body);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
+}
+
+#[test]
+fn checks_fail_while_writes_wait_for_snapshots_that_fail() {
+    let node = small_node();
+    let (client, mut batches) = (node.client(), 0..1000);
+    let has_snapshot = || metric(&node, r#"snapshots_total{core="0"}"#) > 0.0;
+    batches.find(|batch| write_new_series(&client, *batch) && has_snapshot()).expect("no snapshot");
+    let file = find_files(node.data_root(), "tsm").remove(0);
+    let (shard, aside) = (file.parent().expect("no directory"), node.data_root().join("aside"));
+    std::fs::rename(shard, &aside).expect("failed to move the shard");
+    batches.find(|batch| !write_new_series(&client, *batch)).expect("no write was refused");
+    let cause = || client.request("GET", "/ready", &[], b"").body;
+    wait_until("the node gives up", || cause().contains("snapshots are failing or hanging"));
+    assert_eq!(checks(&node), [503, 200, 503]);
+    std::fs::rename(&aside, shard).expect("failed to move the shard back");
+    wait_until("the checks pass", || checks(&node) == [200; 3]);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //! A snapshot first *seals* the shard's cache: the cached rows become the *sealed generation*, which is
 //! written to a file, while new writes go to a new generation.
 
+mod back_pressure;
 mod cold;
 mod cold_snapshot;
 mod space;
@@ -113,7 +114,7 @@ impl<D: Disk> Store<D> {
         }
         if let Some(shard) = self.coldest_shard(now_ns) {
             match self.should_compact_cache(&shard) {
-                true => self.compact_cache(&shard).await?,
+                true => self.track_progress(Box::pin(self.compact_cache(&shard))).await?,
                 false => self.snapshot(&shard).await?,
             }
             shard.spilled_bytes.set(0);
@@ -228,6 +229,10 @@ impl<D: Disk> Store<D> {
     }
 
     async fn snapshot_with_claim(&self, shard: &Rc<Shard<D>>, claim: Option<Claim>) -> Result<()> {
+        self.track_progress(Box::pin(self.snapshot_untracked(shard, claim))).await
+    }
+
+    async fn snapshot_untracked(&self, shard: &Rc<Shard<D>>, claim: Option<Claim>) -> Result<()> {
         let (inner, disk) = (&*self.0, self.0.disk.with_claim(claim));
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         if file_set.files.is_empty() {

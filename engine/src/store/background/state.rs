@@ -29,6 +29,10 @@ pub(in crate::store) struct BackgroundState<D: Disk> {
     pub(super) compaction: RefCell<Option<RunningCompaction<D>>>,
     /// True while the background task has taken the value out of `compaction` to work on it.
     pub(super) is_compacting: Cell<bool>,
+    /// See `Store::back_pressure`.
+    pub(super) snapshot_progress: Cell<u64>,
+    /// Whether the last snapshot that ended has failed.
+    pub(super) has_snapshot_failed: Cell<bool>,
 }
 
 impl<D: Disk> BackgroundState<D> {
@@ -42,6 +46,8 @@ impl<D: Disk> BackgroundState<D> {
             last_compacted: Cell::default(),
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
+            snapshot_progress: Cell::new(0),
+            has_snapshot_failed: Cell::new(false),
         }
     }
 

@@ -134,7 +134,7 @@ impl<D: Disk> Store<D> {
         self.0.pools.write.reserve(bytes)
     }
 
-    fn is_wal_full(&self) -> bool {
+    pub(super) fn is_wal_full(&self) -> bool {
         self.0.wal.get().is_some_and(Wal::is_full)
     }
 

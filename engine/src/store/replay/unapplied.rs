@@ -47,12 +47,16 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    pub(in crate::store) fn is_replaying_wal(&self) -> bool {
+        let unapplied = self.0.replay.unapplied.borrow();
+        unapplied.is_pending && unapplied.error.is_none()
+    }
+
     /// Returns whether a new write should be deferred. If too many bytes are already deferred, returns false,
     /// and the caller must wait for the replay to finish.
     pub(in crate::store) fn should_defer_writes(&self) -> bool {
         let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
-        let unapplied = self.0.replay.unapplied.borrow();
-        unapplied.is_pending && unapplied.error.is_none() && unapplied.deferred_bytes <= bytes_max
+        self.is_replaying_wal() && self.0.replay.unapplied.borrow().deferred_bytes <= bytes_max
     }
 
     /// Defers a durable write until the WAL is replayed. `sequence` is the sequence number of its WAL record.

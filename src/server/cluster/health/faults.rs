@@ -1,4 +1,7 @@
 //! A node's own problems, which alone fail its health checks. Finding them sends no RPC.
+//!
+//! A fault means that another node would serve better. Load is therefore none while the node keeps working it
+//! off: replicas get the same writes, so they would all leave the load balancer at once.
 
 use std::time::Duration;
 
@@ -100,7 +103,10 @@ async fn of_writing(cores: &Cores) -> Vec<Fault> {
         let error = result.err()?;
         let kind = match error {
             Error::DiskFull { .. } => Kind::DiskFull,
-            Error::Full { .. } => Kind::Overloaded,
+            Error::Full { what } => {
+                let cause = format!("core {core}: {what} is full, and snapshots are failing or hanging");
+                return Some(Fault::new(Kind::Overloaded, cause));
+            }
             Error::Closed => Kind::Stopping,
             Error::Cancelled => {
                 return Some(Fault::new(Kind::DiskStalled, format!("core {core}: a write to the WAL hangs")));

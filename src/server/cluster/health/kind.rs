@@ -49,7 +49,7 @@ kinds! {
     DiskStalled = "disk_stalled", Critical, "a node's disk does not complete a write",
         "check the disk and the kernel's log; writes resume once the disk responds";
     Overloaded = "overloaded", Critical, "a node is overloaded",
-        "reduce the load, or give the node more of the exhausted resource";
+        "read the node's log; reduce the load, or give the node more of the exhausted resource";
     Starting = "starting", Warning, "a node is not ready yet",
         "wait; if this lasts, check that the nodes can resolve and reach each other's RPC addresses";
     Stopping = "stopping", Warning, "a node is shutting down",

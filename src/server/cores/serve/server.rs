@@ -228,10 +228,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::Stats => CoreReply::Stats(Box::new(self.stats())),
             CoreRequest::CheckWritable => {
                 let now_ns = self.cores.runtime().monotonic_ns();
-                CoreReply::Done(match self.stall.is_stalled(self.store.pending_commit(), now_ns) {
-                    true => Err(Error::Cancelled),
-                    false => self.store.check_writable().await,
-                })
+                CoreReply::Done(self.stall.check_writable(&self.store, now_ns).await)
             }
             CoreRequest::CoreHealth => CoreReply::CoreHealth(CoreHealth {
                 broken_links: self.services.broken_links(),
