@@ -9,13 +9,13 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1::{Connection, SendRequest, handshake};
 
 use super::io::HyperIo;
 use crate::socket::BoxStream;
 
-/// Maximum size of a response body. A longer one is an error.
+/// Maximum size of a response body. A longer one is discarded.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// A client connection.
@@ -30,15 +30,19 @@ impl Client {
         Ok(Self { sender, connection: Box::pin(connection) })
     }
 
-    /// Sends a request and reads the response. The connection is unusable after an error or if the future is
-    /// dropped early.
+    /// Sends a request and reads the response. A body that is too long is returned as empty. The connection
+    /// is unusable after that, after an error, or if the future is dropped early.
     pub async fn send(&mut self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
         let Self { sender, connection } = self;
         let exchange = async {
             let response = sender.send_request(request).await.map_err(io::Error::other)?;
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            Ok((status, body.map_err(io::Error::other)?.to_bytes()))
+            match body {
+                Ok(body) => Ok((status, body.to_bytes())),
+                Err(error) if error.is::<LengthLimitError>() => Ok((status, Bytes::new())),
+                Err(error) => Err(io::Error::other(error)),
+            }
         };
         let mut exchange = pin!(exchange);
         let mut is_open = true;
