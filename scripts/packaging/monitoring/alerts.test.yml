@@ -231,6 +231,48 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: tidemark_listener_losses_total{job="tidemark",instance="good",core="0"}
+        values: 0x9 5x80
+      - series: tidemark_listener_losses_total{job="tidemark",instance="bad",core="0"}
+        values: 0x58 1x31
+    alert_rule_test:
+      - alertname: TidemarkListenerLostInput
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A listener has lost input. See SHOW STATS and the log.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_subscription_points_dropped_total{job="tidemark",instance="good",core="0"}
+        values: 0x9 5x80
+      - series: tidemark_subscription_points_dropped_total{job="tidemark",instance="bad",core="0"}
+        values: 0x58 1x31
+    alert_rule_test:
+      - alertname: TidemarkSubscriptionDroppedPoints
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A subscription has dropped points. See SHOW STATS and the log.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_subscription_queues_retrying{job="tidemark",instance="good",core="0"}
+        values: 0x54 1x35
+      - series: tidemark_subscription_queues_retrying{job="tidemark",instance="bad",core="0"}
+        values: 1x90
+    alert_rule_test:
+      - alertname: TidemarkSubscriptionRetrying
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A subscription cannot deliver its queue. See SHOW STATS and the log.
+
+  - interval: 1m
+    input_series:
       - series: tidemark_index_pool_bytes{job="tidemark",instance="good",core="0"}
         values: 80x90
       - series: tidemark_index_pool_bytes{job="tidemark",instance="bad",core="0"}

@@ -104,6 +104,25 @@ groups:
         annotations:
           summary: A listener keeps dropping input. See SHOW REJECTS and the log.
 
+      - alert: TidemarkListenerLostInput
+        expr: sum without (core) (increase(tidemark_listener_losses_total[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: A listener has lost input. See SHOW STATS and the log.
+
+      - alert: TidemarkSubscriptionDroppedPoints
+        expr: sum without (core) (increase(tidemark_subscription_points_dropped_total[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: A subscription has dropped points. See SHOW STATS and the log.
+
+      - alert: TidemarkSubscriptionRetrying
+        expr: sum without (core) (tidemark_subscription_queues_retrying) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A subscription cannot deliver its queue. See SHOW STATS and the log.
+
       - alert: TidemarkIndexNearlyFull
         expr: max without (core) (tidemark_index_pool_bytes / tidemark_index_pool_limit_bytes) > 0.9
         for: 15m

@@ -94,6 +94,10 @@ counters! {
     hints_dropped: "hints dropped for exceeding max-size or max-age, or for being oversized or malformed",
     hint_bytes_now: "bytes of queued hints",
     listener_errors: "times that a TCP, UDP, Graphite, collectd or OpenTSDB listener failed to store input",
+    listener_losses: "times that a listener or its socket dropped input that may have been valid",
+    subscription_points_dropped: "points that subscriptions did not deliver",
+    subscription_queue_bytes_now: "bytes that subscriptions have yet to deliver",
+    subscription_queues_retrying_now: "subscription queues whose destinations are all failing",
     tcp_points: "points received over TCP",
     udp_points: "points received over UDP",
 }

@@ -218,7 +218,7 @@ async fn write<B: Backend>(
         }
         Err(error) => {
             add(&counters.batches_failed, 1);
-            counters.errors.record();
+            counters.errors.record_loss();
             tracing::warn!(%error, points = count, database, "failed to write a listener batch; dropped it");
             return;
         }

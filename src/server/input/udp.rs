@@ -165,9 +165,8 @@ impl<B: Backend + 'static> UdpInput<B> {
                     }
                     add(
                         &self.counters.kernel_drops,
-                        u64::from(datagrams.dropped().wrapping_sub(kernel_drops)),
+                        self.errors.record_kernel_drops(&datagrams, &mut kernel_drops),
                     );
-                    kernel_drops = datagrams.dropped();
                     for (from, datagram) in datagrams.iter() {
                         self.handle_datagram(from, datagram, &mut current_batch, queue);
                         yield_budget.consume(datagram.len() as u64 * SCANNED_BYTE_NS).await;
@@ -206,7 +205,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         let bytes = size_of::<LineBatch>() + batch.bytes.capacity() + batch.senders.bytes();
         let batch = LineBatch { _charge: Some(self.budget.charge(Usage::Batch, bytes)), ..batch };
         if lines > 0 && (!has_room || queue.try_send(batch).is_err()) {
-            self.errors.record();
+            self.errors.record_loss();
             add(&self.counters.lines_dropped, lines);
         }
     }
@@ -235,14 +234,17 @@ impl<B: Backend + 'static> UdpInput<B> {
                     tracing::info!(%reason, dropped, "dropped some points from a udp batch");
                 }
                 Err(error) => {
-                    self.errors.record();
+                    match error {
+                        WriteError::Unparsable(_) => self.errors.record(),
+                        _ => self.errors.record_loss(),
+                    }
                     add(&self.counters.points_failed, lines);
                     tracing::info!(%error, lines, "failed to write a udp batch; its lines were dropped");
                 }
             }
             return;
         }
-        self.errors.record();
+        self.errors.record_loss();
         add(&self.counters.lines_dropped, batch.lines as u64);
     }
 }

@@ -33,6 +33,7 @@ use crate::http::log_queue::LogQueue;
 use crate::http::{AccessLog, Http};
 use crate::input::shutdown::Shutdown;
 use crate::service::continuous_query;
+use crate::service::subscriber::Subscriber;
 
 /// A core's startup state, which is moved to its thread.
 pub(crate) struct CoreMain {
@@ -176,7 +177,7 @@ impl CoreMain {
         }
         drop(stop);
         let stopping_since_ns = runtime.monotonic_ns();
-        shutdown::drain(&services, &input_shutdown).await;
+        shutdown::drain(&services, &input_shutdown, registry.subscriber.get()).await;
         let _ = self.events.send(Event::Drained);
 
         // A write on any core may need Raft to create a shard group, so this waits until all have drained.
@@ -194,6 +195,7 @@ impl CoreMain {
         let _ = self.events.send(Event::RpcStopped);
 
         let _ = self.commands.recv_async().await;
+        registry.subscriber.get().into_iter().for_each(Subscriber::report_unsent);
         let elapsed = Duration::from_nanos(runtime.monotonic_ns() - stopping_since_ns);
         if let Err(error) = core.close(shutdown::flush_timeout(elapsed)).await {
             tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");

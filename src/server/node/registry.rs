@@ -65,6 +65,10 @@ impl ServiceRegistry {
 impl NodeServices for ServiceRegistry {
     fn fill_stats(&self, stats: &mut CoreStats) {
         stats.counters.listener_errors = self.listeners.errors.get();
+        stats.counters.listener_losses = self.listeners.errors.losses();
+        if let Some(subscriber) = self.subscriber.get() {
+            subscriber.add_gauges(&mut stats.counters);
+        }
         if let Some(pool) = self.rpc_pool.get() {
             (stats.rpc_pool_used, stats.rpc_pool_limit) = (pool.used(), pool.limit());
         }

@@ -16,12 +16,16 @@ use tidemark_runtime::Runtime;
 use super::services::Services;
 use crate::cluster::Server;
 use crate::input::shutdown::Shutdown;
+use crate::service::subscriber::Subscriber;
 
 /// Time limit for a clean shutdown, after which the process exits.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long running requests, and the scans of other nodes, may take to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How much of the remaining [`DRAIN_TIMEOUT`] subscriptions may take to send their queues.
+const SUBSCRIPTIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The limit for each of three steps that normally take one round trip: sending the errors of canceled
 /// queries, delivering acknowledged writes, and the peers' closing of their connections.
@@ -48,10 +52,12 @@ const _: () = assert!(
         < SHUTDOWN_TIMEOUT.as_secs()
 );
 
-/// Takes no new work, and waits for this core's requests, inputs and scans. The listeners must be closed.
-pub(super) async fn drain(services: &Services, inputs: &Shutdown) {
+/// Takes no new work, and waits for this core's requests, inputs, scans and subscriptions. The listeners must
+/// be closed.
+pub(super) async fn drain(services: &Services, inputs: &Shutdown, subscriber: Option<&Subscriber>) {
     let Services { cores, executor, connections, .. } = services;
     let (runtime, remote_reads) = (cores.runtime(), executor.fan_out().remote_reads());
+    let started_ns = runtime.monotonic_ns();
     remote_reads.close();
     connections.begin_shutdown();
     let requests = async {
@@ -69,6 +75,11 @@ pub(super) async fn drain(services: &Services, inputs: &Shutdown) {
         }
     };
     zip(requests, inputs).await;
+    let left = DRAIN_TIMEOUT.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
+    wait_until(runtime, left.min(SUBSCRIPTIONS_TIMEOUT), || {
+        !subscriber.is_some_and(Subscriber::is_delivering)
+    })
+    .await;
     // A write is acknowledged before every replica has it. The others would lack it until this node is back.
     wait_until(runtime, ROUND_TRIP_TIMEOUT, || cores.in_flight().is_idle()).await;
 }

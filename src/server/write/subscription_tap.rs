@@ -1,8 +1,8 @@
 //! Copies written points to subscriptions, as line protocol with nanosecond timestamps.
 //!
 //! Each subscriber receives these copies through a bounded queue. Each core has its own queues.
-//! Writes never wait for a consumer. A slow consumer loses whole request bodies, and the lost points are
-//! counted.
+//! Writes never wait for a consumer. A slow consumer loses whole request bodies, and is told how many
+//! points they had.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,16 +22,38 @@ pub struct Lines {
     pub path: ForwardPath,
 }
 
+/// The unsent lines of one consumer, including those that it is sending. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Backlog(Rc<Cell<(u64, u64)>>);
+
+impl Backlog {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.get().0
+    }
+
+    pub(crate) fn points(&self) -> u64 {
+        self.0.get().1
+    }
+
+    fn add(&self, lines: &Lines) {
+        self.0.set((self.bytes() + lines.bytes.len() as u64, self.points() + lines.points));
+    }
+
+    pub(crate) fn remove(&self, lines: &Lines) {
+        self.0.set((self.bytes() - lines.bytes.len() as u64, self.points() - lines.points));
+    }
+}
+
 /// The sending end of one consumer's queue, which receives the writes to one retention policy.
 #[derive(Clone)]
 pub struct SubscriberQueue {
     pub policy: RetentionPolicyId,
     pub sender: flume::Sender<Lines>,
-    /// Bytes queued for the consumer, limited by `bytes_max`.
-    pub queued_bytes: Rc<Cell<u64>>,
+    /// Limited by `bytes_max`.
+    pub backlog: Backlog,
     pub bytes_max: u64,
-    /// Points dropped because the queue was full.
-    pub points_dropped: Rc<Cell<u64>>,
+    /// Called with the number of points that did not fit.
+    pub on_overflow: Rc<dyn Fn(u64)>,
 }
 
 /// The subscriber queues of a core.
@@ -66,13 +88,13 @@ impl SubscriberQueues {
             if tap.policy != policy {
                 continue;
             }
-            let bytes = tap.queued_bytes.get() + lines.bytes.len() as u64;
-            let backlog = tap.queued_bytes.get().saturating_sub(earlier_bytes);
+            let bytes = tap.backlog.bytes() + lines.bytes.len() as u64;
+            let backlog = tap.backlog.bytes().saturating_sub(earlier_bytes);
             let has_room = self.share_bytes.get().is_none_or(|share| backlog < share);
             if has_room && bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
-                tap.queued_bytes.set(bytes);
+                tap.backlog.add(lines);
             } else {
-                tap.points_dropped.set(tap.points_dropped.get() + lines.points);
+                (tap.on_overflow)(lines.points);
             }
         }
     }
@@ -99,7 +121,9 @@ impl<'a> LineCollector<'a> {
     fn flush(&mut self) {
         let (bytes, points) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.points));
         if points > 0 {
-            (self.publish)(Lines { bytes: bytes.into(), points, path: ForwardPath::default() });
+            // A queue is charged for the length, so it must not hold spare capacity.
+            let bytes = bytes.into_boxed_slice().into();
+            (self.publish)(Lines { bytes, points, path: ForwardPath::default() });
         }
     }
 }
@@ -180,28 +204,30 @@ mod tests {
     #[test]
     fn slow_consumer_loses_whole_bodies() {
         let (sender, receiver) = flume::bounded(1);
+        let dropped = Rc::new(Cell::new(0));
+        let counter = Rc::clone(&dropped);
         let tap = SubscriberQueue {
             policy: RetentionPolicyId(1),
             sender,
-            queued_bytes: Rc::default(),
+            backlog: Backlog::default(),
             bytes_max: 100,
-            points_dropped: Rc::default(),
+            on_overflow: Rc::new(move |points| counter.set(counter.get() + points)),
         };
         let taps = SubscriberQueues::default();
         taps.replace(vec![tap.clone()]);
         let lines =
             |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3, path: ForwardPath::default() };
         taps.publish(tap.policy, &lines(101), 0);
-        assert_eq!(tap.points_dropped.get(), 3);
+        assert_eq!(dropped.get(), 3);
         taps.publish(RetentionPolicyId(2), &lines(10), 0);
         taps.publish(tap.policy, &lines(10), 0);
         taps.publish(tap.policy, &lines(10), 0);
-        assert_eq!((tap.points_dropped.get(), tap.queued_bytes.get(), receiver.len()), (6, 10, 1));
+        assert_eq!((dropped.get(), tap.backlog.bytes(), receiver.len()), (6, 10, 1));
         // A body counts until it has been sent.
         assert!(receiver.try_recv().is_ok());
         taps.set_share(10);
         taps.publish(tap.policy, &lines(10), 0);
-        assert_eq!(tap.points_dropped.get(), 9);
+        assert_eq!(dropped.get(), 9);
         taps.publish(tap.policy, &lines(10), 10);
         assert_eq!(receiver.len(), 1, "the rest of a body was dropped");
     }

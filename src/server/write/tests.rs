@@ -408,9 +408,9 @@ fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::
     writer.taps.replace(vec![subscription_tap::SubscriberQueue {
         policy: POLICY,
         sender,
-        queued_bytes: Default::default(),
+        backlog: Default::default(),
         bytes_max: 1 << 20,
-        points_dropped: Default::default(),
+        on_overflow: std::rc::Rc::new(|_| {}),
     }]);
     receiver
 }

@@ -11,7 +11,7 @@ const RULES: &str = include_str!("../../../scripts/packaging/monitoring/alerts.y
 const ADMIN: &str = "u=admin&p=secret";
 
 /// Returns the sum of the counters whose increase fires `alert`.
-fn watched(node: &Node, alert: &str) -> u64 {
+pub(super) fn watched(node: &Node, alert: &str) -> u64 {
     let rule = RULES.split("- alert: Tidemark").find(|rule| rule.starts_with(alert)).expect("no such alert");
     let metrics = node.client().request("GET", &format!("/metrics?{ADMIN}"), &[], b"").body;
     let samples = metrics.lines().filter_map(|line| line.split_once('{'));
@@ -68,6 +68,48 @@ fn input_that_listeners_drop_is_watched() {
     check("graphite", "retention-policy = \"gone\"", "m 1\n");
     check("opentsdb", "", "put m x 1 a=b\n");
     check("collectd", "typesdb = \"/dev/null\"", "nonsense");
+}
+
+#[test]
+fn only_lost_input_alerts_at_once() {
+    let check = |kind: &str, keys: &str, input: &str, losses: u64| {
+        let address = format!("127.0.0.1:{}", free_port());
+        let common = "enabled = true\ndatabase = \"d\"\nbatch-timeout = \"20ms\"";
+        let node = node_with_auth(&format!("[[{kind}]]\n{common}\nbind-address = {address:?}\n{keys}"));
+        // The server may close the connection before it has read everything.
+        let _ = match kind {
+            "udp" => {
+                UdpSocket::bind("127.0.0.1:0").and_then(|it| it.send_to(input.as_bytes(), &address)).map(drop)
+            }
+            _ => TcpStream::connect(&address).and_then(|mut it| it.write_all(input.as_bytes())),
+        };
+        wait_until(&format!("{kind} counts the input"), || watched(&node, "ListenerFailing") == 1);
+        assert_eq!(watched(&node, "ListenerLostInput"), losses, "{kind} {keys}");
+    };
+    check("udp", "", "m v=\n", 0);
+    check("udp", "retention-policy = \"gone\"", "m v=1\n", 1);
+    check("graphite", "retention-policy = \"gone\"", "m 1\n", 1);
+    check("graphite", "", &"m".repeat(2 << 20), 1);
+    check("opentsdb", "", &format!("put {}", "m".repeat(2 << 20)), 1);
+}
+
+#[test]
+fn datagrams_that_the_kernel_drops_are_watched() {
+    for (kind, keys, line) in [("udp", "", "m v=1\n"), ("graphite", "protocol = \"udp\"\nudp-", "m 1\n")] {
+        let address = format!("127.0.0.1:{}", free_port());
+        let section =
+            format!("[[{kind}]]\nenabled = true\nbind-address = {address:?}\n{keys}read-buffer = 4096");
+        let (node, socket) =
+            (node_with_auth(&section), UdpSocket::bind("127.0.0.1:0").expect("failed to bind"));
+        let send = || socket.send_to(line.as_bytes(), &address).expect("failed to send a datagram");
+        node.signal(libc::SIGSTOP);
+        (0..1000).for_each(|_| _ = send());
+        node.signal(libc::SIGCONT);
+        // The kernel reports the drops with the next datagram.
+        wait_until(&format!("{kind} counts the drops"), || {
+            send() > 0 && watched(&node, "ListenerLostInput") > 0
+        });
+    }
 }
 
 #[test]

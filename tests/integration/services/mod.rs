@@ -5,3 +5,4 @@ mod continuous_query;
 mod redelivery;
 mod statistics;
 mod subscription;
+mod subscription_failures;

@@ -46,7 +46,12 @@ pub struct Receiver {
 impl Receiver {
     /// Starts a server that responds to every request with `status`.
     pub fn start(status: u16) -> Self {
-        Self::start_with(move |stream, received| serve(stream, status, received))
+        Self::start_responding(move |_| status)
+    }
+
+    /// Starts a server that calls `status` with the body of each request.
+    pub fn start_responding(status: impl Fn(&str) -> u16 + Send + Sync + 'static) -> Self {
+        Self::start_with(move |stream, received| serve(stream, &status, received))
     }
 
     /// Like [`start`](Self::start), but serves TLS with the [`SELF_SIGNED_PEM`] certificate.
@@ -54,7 +59,7 @@ impl Receiver {
         let config = tls_config();
         Self::start_with(move |stream, received| {
             if let Ok(connection) = rustls::ServerConnection::new(Arc::clone(&config)) {
-                serve(rustls::StreamOwned::new(connection, stream), status, received);
+                serve(rustls::StreamOwned::new(connection, stream), &|_| status, received);
             }
         })
     }
@@ -95,7 +100,11 @@ impl Receiver {
 }
 
 /// Serves the requests of one connection. Bodies must have a `Content-Length`.
-fn serve(mut stream: impl Read + Write, status: u16, received: &Mutex<Vec<ReceivedRequest>>) {
+fn serve(
+    mut stream: impl Read + Write,
+    status: &dyn Fn(&str) -> u16,
+    received: &Mutex<Vec<ReceivedRequest>>,
+) {
     let mut bytes = Vec::new();
     let mut chunk = [0; 4096];
     loop {
@@ -110,6 +119,7 @@ fn serve(mut stream: impl Read + Write, status: u16, received: &Mutex<Vec<Receiv
             continue;
         }
         let body = String::from_utf8_lossy(&bytes[end + 4..request_len]).into_owned();
+        let status = status(&body);
         received.lock().expect("lock poisoned").push(ReceivedRequest { head, body });
         bytes.drain(..request_len);
         if stream.write_all(format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").as_bytes()).is_err() {

@@ -116,9 +116,11 @@ impl CollectdInput {
     /// Receives datagrams until shutdown.
     pub(crate) async fn receive(&self, socket: UdpSocket) {
         let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
+        let mut kernel_drops = 0;
         while let Some(received) = guard.run_until_shutdown(socket.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
+                    self.batcher.counters.errors.record_kernel_drops(&datagrams, &mut kernel_drops);
                     for (from, datagram) in datagrams.iter() {
                         self.handle_datagram(from, datagram).await;
                         // Yield, because the largest datagrams take almost a millisecond to process.

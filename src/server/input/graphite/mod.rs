@@ -83,6 +83,7 @@ impl GraphiteInput {
             self.handle_lines(from, &bytes[..complete_len]).await;
             bytes.drain(..complete_len);
             if bytes.len() > LINE_BYTES_MAX {
+                self.batcher.counters.errors.record_loss();
                 return Err(io::Error::other("graphite line exceeds the maximum length"));
             }
         }
@@ -91,9 +92,11 @@ impl GraphiteInput {
     /// Receives datagrams until shutdown.
     pub(crate) async fn receive(&self, socket: UdpSocket) {
         let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
+        let mut kernel_drops = 0;
         while let Some(received) = guard.run_until_shutdown(socket.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
+                    self.batcher.counters.errors.record_kernel_drops(&datagrams, &mut kernel_drops);
                     for (from, datagram) in datagrams.iter() {
                         self.handle_lines(from, datagram).await;
                     }

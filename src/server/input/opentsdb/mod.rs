@@ -132,6 +132,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             bytes.drain(..start);
             if bytes.len() > LINE_BYTES_MAX {
                 add(&self.counters.telnet_read_errors, 1);
+                self.batcher.counters.errors.record_loss();
                 return Err(io::Error::other("opentsdb line exceeds the maximum length"));
             }
             if reader.read(&mut bytes, 0).await? == Input::End {

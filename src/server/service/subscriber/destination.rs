@@ -8,8 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{Method, Request, header};
+use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 use tidemark_influxql::redact_url;
 use tidemark_net::http1::client::Client;
@@ -19,6 +18,7 @@ use tidemark_net::socket::{Connector, Stream};
 use tidemark_runtime::Runtime;
 
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
+use crate::write::subscription_tap::Lines;
 
 /// A datagram size that avoids fragmentation on any network. A longer line is sent in its own datagram.
 const DATAGRAM_BYTES: usize = 512;
@@ -43,14 +43,35 @@ pub(crate) struct Destination {
     authorization: Option<String>,
 }
 
-/// The result of one send.
+/// Why a write was not delivered.
 #[derive(Debug)]
-pub(crate) enum SendOutcome {
-    Sent,
-    /// A retry may succeed.
-    TransientFailure(String),
-    /// A retry would fail too.
-    PermanentFailure(String),
+pub(crate) enum Failure {
+    /// The destination is down or overloaded, and will accept the write later.
+    Unavailable(String),
+    /// The cause may or may not last. InfluxDB responds with 500 both to a timeout and to an unknown policy,
+    /// and a proxy with 404 while it has no backend.
+    Unclear(String),
+    /// A retry would fail too. The destination has the other points of the write.
+    Refused { points: u64, error: String },
+}
+
+impl Failure {
+    fn of_response(status: StatusCode, body: &[u8], points: u64) -> Self {
+        let text = String::from_utf8_lossy(&body[..body.len().min(200)]);
+        let error = format!("{status}: {}", text.trim());
+        match status.as_u16() {
+            400 | 413 | 422 => {
+                Self::Refused { points: dropped_count(body).map_or(points, |it| it.min(points)), error }
+            }
+            408 | 429 | 502..=504 => Self::Unavailable(error),
+            _ => Self::Unclear(error),
+        }
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        let (Self::Unavailable(error) | Self::Unclear(error) | Self::Refused { error, .. }) = self;
+        error
+    }
 }
 
 /// An open connection to a destination.
@@ -124,26 +145,19 @@ impl Destination {
         })
     }
 
-    /// Sends lines with nanosecond timestamps. Unless the result is `Sent`, the connection must be discarded.
+    /// Sends lines with nanosecond timestamps. After a failure, the connection must be discarded.
     /// `path` ends with this cluster. UDP cannot carry it.
     pub(crate) async fn send(
         &self,
         connection: &mut Connection,
         database: &str,
         policy: &str,
-        lines: &Bytes,
+        lines: &Lines,
         path: &ForwardPath,
-    ) -> SendOutcome {
+    ) -> Result<(), Failure> {
         match connection {
             Connection::Http(client) => self.post(client, database, policy, lines, path).await,
-            Connection::Udp(socket, address) => {
-                for datagram in datagrams(lines) {
-                    if let Err(error) = socket.send(datagram, *address).await {
-                        return SendOutcome::TransientFailure(error.to_string());
-                    }
-                }
-                SendOutcome::Sent
-            }
+            Connection::Udp(socket, address) => send_datagrams(socket, *address, lines).await,
         }
     }
 
@@ -152,15 +166,16 @@ impl Destination {
         client: &mut Client,
         database: &str,
         policy: &str,
-        lines: &Bytes,
+        lines: &Lines,
         path: &ForwardPath,
-    ) -> SendOutcome {
+    ) -> Result<(), Failure> {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let uri = format!(
-            "{}/write?consistency=&db={}&precision=ns&rp={}",
+            "{}/write?consistency=&db={}&precision=ns&rp={}{}",
             self.path,
             percent_encode(database),
-            percent_encode(policy)
+            percent_encode(policy),
+            if may_have_unsigned(&lines.bytes) { "&unsigned=true" } else { "" }
         );
         let mut request = Request::builder()
             .method(Method::POST)
@@ -171,23 +186,43 @@ impl Destination {
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let request = match request.body(Full::new(lines.clone())) {
-            Ok(request) => request,
-            Err(error) => return SendOutcome::PermanentFailure(error.to_string()),
-        };
-        match client.send(request).await {
-            Ok((status, _)) if status.is_success() => SendOutcome::Sent,
-            Ok((status, text)) => {
-                let text = String::from_utf8_lossy(&text[..text.len().min(200)]).trim().to_owned();
-                let message = format!("{status}: {text}");
-                if status.is_server_error() {
-                    SendOutcome::TransientFailure(message)
-                } else {
-                    SendOutcome::PermanentFailure(message)
-                }
-            }
-            Err(error) => SendOutcome::TransientFailure(error.to_string()),
+        let request = request.body(Full::new(lines.bytes.clone()));
+        let request =
+            request.map_err(|error| Failure::Refused { points: lines.points, error: error.to_string() })?;
+        let (status, text) =
+            client.send(request).await.map_err(|error| Failure::Unavailable(error.to_string()))?;
+        if status.is_success() { Ok(()) } else { Err(Failure::of_response(status, &text, lines.points)) }
+    }
+}
+
+/// Returns the count at the end of InfluxDB's message for a partial write. It omits lines that did not parse,
+/// so 0 says nothing.
+fn dropped_count(body: &[u8]) -> Option<u64> {
+    let (_, end) = std::str::from_utf8(body).ok()?.rsplit_once(" dropped=")?;
+    end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
+}
+
+/// Returns false if no line has an unsigned integer, which `/write` accepts only on request.
+fn may_have_unsigned(lines: &[u8]) -> bool {
+    let is_suffix = |at: usize| {
+        at > 0 && lines[at - 1].is_ascii_digit() && matches!(lines.get(at + 1), Some(b',' | b' '))
+    };
+    memchr::memchr_iter(b'u', lines).any(is_suffix)
+}
+
+/// A line that is too long for a datagram does not hold up the others.
+async fn send_datagrams(socket: &UdpSocket, address: SocketAddr, lines: &Lines) -> Result<(), Failure> {
+    let mut too_long = 0;
+    for datagram in datagrams(&lines.bytes) {
+        match socket.send(datagram, address).await {
+            Ok(_) => {}
+            Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => too_long += 1,
+            Err(error) => return Err(Failure::Unavailable(error.to_string())),
         }
+    }
+    match lines.points.min(too_long) {
+        0 => Ok(()),
+        points => Err(Failure::Refused { points, error: "a line is too long for a datagram".to_owned() }),
     }
 }
 
@@ -308,6 +343,17 @@ mod tests {
         ] {
             assert_eq!(is_allowed(address.parse().expect("invalid IP address")), expected, "{address}");
         }
+    }
+
+    #[test]
+    fn partial_write_drops_only_the_reported_points() {
+        let dropped = |body: &str| match Failure::of_response(StatusCode::BAD_REQUEST, body.as_bytes(), 10) {
+            Failure::Refused { points, .. } => points,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(dropped(r#"{"error":"partial write: field type conflict dropped=3"}"#), 3);
+        assert_eq!(dropped(r#"{"error":"partial write: unable to parse 'x' dropped=0"}"#), 10);
+        assert_eq!([" dropped=11", " dropped=", ""].map(dropped), [10; 3]);
     }
 
     #[test]

@@ -3,13 +3,15 @@
 //! Each core has one subscriber service for the writes that it receives. An ALL subscription has a queue per
 //! destination, so that a slow destination does not delay the others. An ANY subscription has one queue,
 //! whose entries go to the destinations in turn, with failover. Queues are bounded by request count and by
-//! bytes. Writes never wait for a subscriber; points that do not fit are dropped and counted. Transient send
-//! failures are retried a few times.
+//! bytes. Writes never wait for a subscriber. [`sender`] empties a queue, and [`drops`] accounts for every
+//! point that is not delivered.
 
 mod destination;
+mod drops;
+mod sender;
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,17 +21,14 @@ use tidemark_meta::{ClusterMeta, SubscriptionMode};
 use tidemark_net::socket::Connector;
 use tidemark_runtime::Priority;
 
-use crate::cores::{Cores, TaggedStats};
-use crate::write::subscription_tap::{Lines, SubscriberQueue};
+use crate::cores::{Cores, CounterValues, TaggedStats};
+use crate::write::subscription_tap::SubscriberQueue;
 use crate::write::{WriteBackend, Writer};
-use destination::{Connection, Destination, SendOutcome};
+use drops::{DropProblem, Drops};
+use sender::{Sender, Target};
 
 /// Limit on the bytes in one queue on one core.
 const QUEUE_BYTES_MAX: u64 = 16 << 20;
-
-/// The maximum number of passes over all destinations before a request body is dropped.
-const ROUNDS_MAX: u32 = 5;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The `[subscriber]` configuration.
 #[derive(Clone)]
@@ -54,29 +53,12 @@ struct QueueKey {
     urls: Vec<String>,
 }
 
-/// The latest names of a queue's database and retention policy. Queued points are sent with them, even after
-/// the policy is dropped.
-#[derive(Clone, Default)]
-struct SourceName {
-    database: String,
-    retention_policy: String,
-}
-
-/// Send statistics for one destination.
-#[derive(Default)]
-struct DestinationStats {
-    points: Cell<u64>,
-    failures: Cell<u64>,
-}
-
-/// A subscription queue and its statistics.
+/// The queue of a current subscription. Dropping it lets its tasks end.
 struct Queue {
     subscription: QueueKey,
-    source: Rc<RefCell<SourceName>>,
     /// The sending end of the queue, into which the write path copies written points.
     tap: SubscriberQueue,
-    /// One entry per URL, in the order of `subscription.urls`.
-    stats: Vec<Rc<DestinationStats>>,
+    sender: Rc<Sender>,
 }
 
 /// One core's subscription queues.
@@ -85,12 +67,16 @@ pub(crate) struct Subscriber {
     writer: Rc<Writer<WriteBackend>>,
     settings: Settings,
     queues: RefCell<Vec<Queue>>,
+    /// Includes those of dropped subscriptions, while they still have points.
+    senders: RefCell<Vec<Weak<Sender>>>,
+    problem: Rc<DropProblem>,
     create_failures: Cell<u64>,
 }
 
 impl Subscriber {
     pub(crate) fn new(cores: Cores, writer: Rc<Writer<WriteBackend>>, settings: Settings) -> Self {
-        Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
+        let (queues, senders, problem, create_failures) = Default::default();
+        Self { cores, writer, settings, queues, senders, problem, create_failures }
     }
 
     /// Applies changes of the subscriptions. A queue keeps its points and statistics across a rename.
@@ -98,7 +84,7 @@ impl Subscriber {
         self.set_queues(required_queues(meta));
         for queue in self.queues.borrow().iter() {
             if let Some((database, policy)) = meta.policy_by_id(queue.subscription.policy) {
-                let mut source = queue.source.borrow_mut();
+                let mut source = queue.sender.source.borrow_mut();
                 source.database.clone_from(&database.name);
                 source.retention_policy.clone_from(&policy.name);
             }
@@ -117,52 +103,71 @@ impl Subscriber {
         for subscription in required {
             let existing_index = previous.iter().position(|queue| queue.subscription == subscription);
             let queue = match existing_index {
-                Some(at) => Some(previous.swap_remove(at)),
+                Some(at) => previous.swap_remove(at),
                 None => self.start(subscription),
             };
-            queues.extend(queue);
+            queues.push(queue);
         }
-        self.writer.taps.set_share(self.settings.queued_bytes_max / queues.len().max(1) as u64);
+        let share = self.settings.queued_bytes_max / queues.len().max(1) as u64;
+        queues.iter().for_each(|queue| queue.sender.bytes_max.set(share.min(QUEUE_BYTES_MAX)));
+        self.writer.taps.set_share(share);
         self.writer.taps.replace(queues.iter().map(|queue| queue.tap.clone()).collect());
     }
 
-    fn start(&self, subscription: QueueKey) -> Option<Queue> {
-        let parsed: Result<Vec<_>, _> = subscription.urls.iter().map(|url| Destination::parse(url)).collect();
-        let destinations = match parsed {
-            Ok(destinations) if !destinations.is_empty() => destinations,
-            other => {
-                let error = other.err().unwrap_or_else(|| "no destination".to_owned());
-                tracing::warn!(name = subscription.name, error, "failed to start subscription");
-                self.create_failures.set(self.create_failures.get() + 1);
-                return None;
-            }
-        };
-        let (sender, receiver) = flume::bounded(self.settings.queue_capacity.max(1));
+    fn start(&self, subscription: QueueKey) -> Queue {
+        let (cores, name) = (&self.cores, &subscription.name);
+        let targets = Vec::from_iter(subscription.urls.iter().map(|url| Target::new(url)));
+        if let Some(error) = targets.iter().find_map(|target| target.destination.as_ref().err()) {
+            tracing::warn!(name, error, "failed to start subscription");
+            self.create_failures.set(self.create_failures.get() + 1);
+        }
+        let (entrance, exit) = flume::bounded(self.settings.queue_capacity.max(1));
+        let drops = Drops::new(cores.clone(), name.clone(), Rc::clone(&self.problem));
+        let sender =
+            Rc::new(Sender::new(cores.clone(), self.settings.clone(), name.clone(), targets, exit, drops));
+        for _ in 0..self.settings.concurrency.max(1) {
+            let sender = Rc::clone(&sender);
+            cores.runtime().spawn(Priority::Background, async move { sender.run().await });
+        }
+        let mut senders = self.senders.borrow_mut();
+        senders.retain(|sender| sender.strong_count() > 0);
+        senders.push(Rc::downgrade(&sender));
+        let overflowing = Rc::clone(&sender);
         let tap = SubscriberQueue {
             policy: subscription.policy,
-            sender,
-            queued_bytes: Rc::default(),
+            sender: entrance,
+            backlog: sender.backlog.clone(),
             bytes_max: QUEUE_BYTES_MAX,
-            points_dropped: Rc::default(),
+            on_overflow: Rc::new(move |points| overflowing.record_overflow(points)),
         };
-        let stats: Vec<Rc<DestinationStats>> = destinations.iter().map(|_| Rc::default()).collect();
-        let source = Rc::new(RefCell::new(SourceName::default()));
-        let shared = Rc::new(QueueSender {
-            cores: self.cores.clone(),
-            settings: self.settings.clone(),
-            subscription: subscription.clone(),
-            source: Rc::clone(&source),
-            destinations,
-            stats: stats.clone(),
-            queued_bytes: Rc::clone(&tap.queued_bytes),
-            next_destination: Cell::new(0),
-            is_failing: Cell::new(false),
-        });
-        for _ in 0..self.settings.concurrency.max(1) {
-            let (shared, receiver) = (Rc::clone(&shared), receiver.clone());
-            self.cores.runtime().spawn(Priority::Background, async move { shared.send_all(receiver).await });
+        Queue { subscription, tap, sender }
+    }
+
+    fn senders(&self) -> Vec<Rc<Sender>> {
+        self.senders.borrow().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn add_gauges(&self, counters: &mut CounterValues) {
+        for sender in self.senders() {
+            counters.subscription_queue_bytes_now += sender.backlog.bytes();
+            counters.subscription_queues_retrying_now += u64::from(sender.is_retrying());
         }
-        Some(Queue { subscription, source, tap, stats })
+    }
+
+    /// Returns whether points are on their way to a destination that is accepting them.
+    pub(crate) fn is_delivering(&self) -> bool {
+        self.senders().iter().any(|sender| sender.is_delivering())
+    }
+
+    /// Logs the points that are lost when the process exits.
+    pub(crate) fn report_unsent(&self) {
+        const CAUSE: &str = "the server is shutting down";
+        for sender in self.senders() {
+            if sender.backlog.points() > 0 {
+                sender.drops.record(sender.backlog.points(), CAUSE);
+            }
+            sender.drops.log(CAUSE);
+        }
     }
 
     /// Returns statistics per destination, in InfluxDB's format.
@@ -173,22 +178,22 @@ impl Subscriber {
             tags: Vec::new(),
             values: vec![("createFailures", self.create_failures.get())],
         }];
-        for queue in queues.iter() {
-            let (subscription, source) = (&queue.subscription, queue.source.borrow());
-            for (url, stats) in subscription.urls.iter().zip(&queue.stats) {
+        for Queue { subscription, sender, .. } in queues.iter() {
+            let source = sender.source.borrow();
+            for target in &sender.targets {
                 statistics.push(TaggedStats {
                     name: "subscriber",
                     tags: vec![
                         ("database", source.database.clone()),
-                        ("destination", without_credentials(url)),
+                        ("destination", target.url.clone()),
                         ("mode", mode_name(subscription.mode).to_owned()),
                         ("name", subscription.name.clone()),
                         ("retention_policy", source.retention_policy.clone()),
                     ],
                     values: vec![
-                        ("pointsWritten", stats.points.get()),
-                        ("writeFailures", stats.failures.get()),
-                        ("pointsDropped", queue.tap.points_dropped.get()),
+                        ("pointsWritten", target.points_written.get()),
+                        ("writeFailures", target.failures.get()),
+                        ("pointsDropped", sender.drops.points()),
                     ],
                 });
             }
@@ -236,117 +241,6 @@ fn without_credentials(url: &str) -> String {
             format!("{scheme}://{}", &rest[at..])
         }
         None => url,
-    }
-}
-
-/// State shared by the sender tasks of one queue.
-struct QueueSender {
-    cores: Cores,
-    settings: Settings,
-    subscription: QueueKey,
-    source: Rc<RefCell<SourceName>>,
-    destinations: Vec<Destination>,
-    stats: Vec<Rc<DestinationStats>>,
-    queued_bytes: Rc<Cell<u64>>,
-    /// The next destination in round-robin order.
-    next_destination: Cell<usize>,
-    /// Whether the last send failed. Only changes of this state are logged.
-    is_failing: Cell<bool>,
-}
-
-impl QueueSender {
-    async fn send_all(&self, queue: flume::Receiver<Lines>) {
-        let mut connections: Vec<Option<Connection>> = self.destinations.iter().map(|_| None).collect();
-        while let Ok(lines) = queue.recv_async().await {
-            self.send(&lines, &mut connections).await;
-            self.queued_bytes.set(self.queued_bytes.get() - lines.bytes.len() as u64);
-        }
-    }
-
-    /// Sends to the next destination in round-robin order, and fails over to the others.
-    async fn send(&self, lines: &Lines, connections: &mut [Option<Connection>]) {
-        let first = self.next_destination.get() % self.destinations.len();
-        self.next_destination.set(first + 1);
-        let mut backoff = INITIAL_BACKOFF;
-        for round in 0..ROUNDS_MAX {
-            if round > 0 {
-                self.cores.runtime().sleep(backoff).await;
-                backoff *= 2;
-            }
-            for offset in 0..self.destinations.len() {
-                let destination_index = (first + offset) % self.destinations.len();
-                match self.try_send(destination_index, lines, &mut connections[destination_index]).await {
-                    SendOutcome::Sent => {
-                        let stats = &self.stats[destination_index];
-                        stats.points.set(stats.points.get() + lines.points);
-                        self.log_transition(None);
-                        return;
-                    }
-                    SendOutcome::TransientFailure(error) => {
-                        connections[destination_index] = None;
-                        self.record_failure(destination_index, &error);
-                    }
-                    SendOutcome::PermanentFailure(error) => {
-                        connections[destination_index] = None;
-                        self.record_failure(destination_index, &error);
-                        return;
-                    }
-                }
-            }
-        }
-    }
-
-    async fn try_send(
-        &self,
-        destination_index: usize,
-        lines: &Lines,
-        connection: &mut Option<Connection>,
-    ) -> SendOutcome {
-        let (runtime, destination) = (self.cores.runtime(), &self.destinations[destination_index]);
-        let path = lines.path.through(self.cores.view().current().cluster_id);
-        let SourceName { database, retention_policy } = self.source.borrow().clone();
-        let sending = async {
-            // The server may have closed an idle connection, so reconnect once without counting a failure.
-            if let Some(open_connection) = connection {
-                let sent =
-                    destination.send(open_connection, &database, &retention_policy, &lines.bytes, &path);
-                if let outcome @ (SendOutcome::Sent | SendOutcome::PermanentFailure(_)) = sent.await {
-                    return outcome;
-                }
-                *connection = None;
-            }
-            let open_connection =
-                match destination.connect(runtime, &*self.settings.connector, &self.settings.tls).await {
-                    Ok(open_connection) => connection.insert(open_connection),
-                    Err(error) => return SendOutcome::TransientFailure(error.to_string()),
-                };
-            destination.send(open_connection, &database, &retention_policy, &lines.bytes, &path).await
-        };
-        let sent = runtime.timeout(self.settings.timeout, sending).await;
-        sent.unwrap_or_else(|| {
-            SendOutcome::TransientFailure("timed out sending to the destination".to_owned())
-        })
-    }
-
-    fn record_failure(&self, destination_index: usize, error: &str) {
-        let stats = &self.stats[destination_index];
-        stats.failures.set(stats.failures.get() + 1);
-        self.log_transition(Some((destination_index, error)));
-    }
-
-    /// Logs when sending starts to fail or recovers. `failure` is the destination's index and the error, or
-    /// `None` after a successful send.
-    fn log_transition(&self, failure: Option<(usize, &str)>) {
-        let was_failing = self.is_failing.replace(failure.is_some());
-        let name = &self.subscription.name;
-        match failure {
-            Some((destination_index, error)) if !was_failing => {
-                let destination = without_credentials(&self.subscription.urls[destination_index]);
-                tracing::warn!(name, destination, error, "failed to send points to subscriber");
-            }
-            None if was_failing => tracing::info!(name, "subscriber is accepting points again"),
-            _ => {}
-        }
     }
 }
 
