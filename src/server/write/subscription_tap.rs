@@ -1,8 +1,8 @@
 //! Copies written points to subscriptions, as line protocol with nanosecond timestamps.
 //!
 //! Each subscriber receives these copies through a bounded queue. Each core has its own queues.
-//! Writes never wait for a consumer. A slow consumer loses whole request bodies, and is told how many
-//! points they had.
+//! Writes never wait for a consumer. A slow consumer loses whole request bodies, and their points are
+//! reported to it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

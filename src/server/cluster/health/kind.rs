@@ -79,7 +79,7 @@ kinds! {
     DataLoss = "data_loss", Critical, "writes may have been lost",
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
     SubscriptionDropping = "subscription_dropping", Warning, "a subscription is dropping points",
-        "find it with SHOW STATS FOR 'subscriber' on that node, whose log has the cause; then resend the points";
+        "find it with SHOW STATS FOR 'subscriber' and the log of that node, and resend the points";
     ContinuousQueryFailing = "continuous_query_failing", Warning, "a continuous query is failing",
         "SHOW DIAGNOSTICS FOR 'continuous_queries' has the query and its error";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
