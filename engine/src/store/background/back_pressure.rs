@@ -60,7 +60,7 @@ mod tests {
 
     fn with_full_index(test: impl AsyncFnOnce(&Store<SimDisk>, &SimDisk)) {
         let (mut builder, mut values, group) = (BatchBuilder::new(), Vec::new(), ShardGroupId(1));
-        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"v"[..])]);
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
         put_value(&mut values, &Value::Integer(1));
         for id in 0..5_000 {
             let key = SeriesKey::build(b"m", &[(b"id", id.to_string().as_bytes())]);
