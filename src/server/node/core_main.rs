@@ -148,7 +148,7 @@ impl CoreMain {
             }
         }
 
-        early_datagrams.discard(cores, input_sockets.iter()).await;
+        early_datagrams.discard(cores, input_sockets.iter(), &registry.listeners.errors).await;
         let certificates = ActiveCertificates::new(self.certificates);
         let handed_over = core.connections.clone();
         let stop = accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;

@@ -9,6 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use tidemark_engine::task::yield_budget::YieldBudget;
 
 use crate::cores::Cores;
+use crate::input::error_count::ErrorCount;
 
 /// Keeps a flood from holding up the startup. It is more than a socket buffer of 512 MiB holds.
 const DISCARDED_MAX: u32 = 1 << 20;
@@ -29,7 +30,12 @@ impl Default for EarlyDatagrams {
 impl EarlyDatagrams {
     /// Empties `sockets` once all cores have started. Returns once all have done so, so that a datagram is
     /// kept if it was sent after any response from this node.
-    pub(super) async fn discard(self, cores: &Cores, sockets: impl Iterator<Item = &OwnedFd>) {
+    pub(super) async fn discard(
+        self,
+        cores: &Cores,
+        sockets: impl Iterator<Item = &OwnedFd>,
+        errors: &ErrorCount,
+    ) {
         if cores.view().current().nodes.len() < 2 {
             return;
         }
@@ -44,6 +50,7 @@ impl EarlyDatagrams {
             }
         }
         if count > 0 {
+            errors.record_loss();
             tracing::warn!(count, "dropped datagrams that arrived during startup");
         }
         drop(discarding);

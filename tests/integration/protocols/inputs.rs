@@ -65,6 +65,9 @@ fn datagram_from_during_the_startup_does_not_replace_a_later_write() {
     wait_until("the node is ready", || status(&second, "GET", "/ready", b"") == Some(200));
     socket.send(b"m v=300 2").expect("failed to send");
     second.client().query_until("db", "SELECT sum(v) FROM m", "[[0,320]]");
+    let metrics = second.client().request("GET", "/metrics", &[], b"").body;
+    let is_loss = |line: &str| line.starts_with("tidemark_listener_losses_total") && line.ends_with(" 1");
+    assert!(metrics.lines().any(is_loss), "the dropped datagrams are not counted");
 }
 
 #[test]
