@@ -8,6 +8,7 @@ use std::task::{Poll, Waker};
 
 use tidemark_engine::account::Charge;
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_influxql::truncate_for_error;
 
 use super::error::{QueryError, Result};
 
@@ -56,6 +57,8 @@ struct Inner {
     cancel_reason: Cell<Option<CancelReason>>,
     limits: Limits,
     points: Cell<u64>,
+    /// The points that INTO has dropped: the first reason, and their number.
+    dropped: RefCell<Option<(String, u64)>>,
     used_bytes: Cell<u64>,
     /// Counts `used_bytes` against the account that the query shares with its scans and its response.
     charge: RefCell<Charge>,
@@ -215,6 +218,17 @@ impl QueryContext {
         self.inner.points.set(total);
         let max = self.inner.limits.points_max;
         if max > 0 && total > max { Err(QueryError::TooManyPoints { requested: total, max }) } else { Ok(()) }
+    }
+
+    /// Counts points that INTO cannot write. The statement continues, and reports them at its end.
+    pub(crate) fn record_dropped(&self, points: u64, reason: impl FnOnce() -> String) {
+        self.inner.dropped.borrow_mut().get_or_insert_with(|| (truncate_for_error(reason()), 0)).1 += points;
+    }
+
+    /// Fails if any points were dropped since the last call.
+    pub(crate) fn report_dropped(&self) -> Result<()> {
+        let dropped = self.inner.dropped.take();
+        dropped.map_or(Ok(()), |(reason, dropped)| Err(QueryError::PartialWrite { reason, dropped }))
     }
 
     /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the

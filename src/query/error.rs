@@ -21,6 +21,10 @@ pub(crate) use bail;
 pub enum QueryError {
     /// The statement is invalid or refers to something that does not exist. The text is InfluxDB's.
     Statement(String),
+    /// INTO has written all points but `dropped`. `reason` applies to one of those.
+    PartialWrite { reason: String, dropped: u64 },
+    /// INTO refuses to copy a measurement, because it would read a field in only one of its types.
+    MixedTypes(String),
     /// `max-select-series` was exceeded.
     TooManySeries { requested: u64, max: u64 },
     /// `max-select-buckets` was exceeded.
@@ -44,15 +48,6 @@ pub enum QueryError {
 }
 
 impl QueryError {
-    /// Returns the error of an INTO whose computed tags would make one point overwrite another.
-    pub(crate) fn collision(time: i64) -> Self {
-        Self::statement(format!(
-            "INTO stopped, because two points at {} would get the same tags; add * to GROUP BY, or combine \
-             them with a function",
-            tidemark_influxql::display::rfc3339(time)
-        ))
-    }
-
     pub fn statement(text: impl Into<String>) -> Self {
         Self::Statement(truncate_for_error(text.into()))
     }
@@ -71,7 +66,8 @@ impl QueryError {
 impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Statement(text) => f.write_str(text),
+            Self::Statement(text) | Self::MixedTypes(text) => f.write_str(text),
+            Self::PartialWrite { reason, dropped } => write!(f, "partial write: {reason} dropped={dropped}"),
             Self::TooManySeries { requested, max } => {
                 write!(f, "max-select-series limit exceeded: ({requested}/{max})")
             }

@@ -35,6 +35,7 @@ pub struct StatementContext {
 }
 
 /// What a response holds besides the rows of a plan.
+#[derive(Default)]
 pub(crate) struct Annotations {
     time_name: String,
     advice: Vec<String>,

@@ -1,6 +1,7 @@
 //! Binds the clauses that form and order the series of the result: computed tags and SORDER BY.
 
 use tidemark_influxql::ast::Fill;
+use tidemark_influxql::truncate_for_error;
 
 use super::expr::{Position, exact_type};
 use super::names::Role;
@@ -9,7 +10,7 @@ use super::tree::{BoundSelect, ComputedTag, Relation, SeriesKey, Typed};
 use super::types::{Type, Types};
 use crate::compile::columns::field_name;
 use crate::compile::walk::{as_name, references};
-use crate::error::{Result, bail};
+use crate::error::{QueryError, Result, bail};
 
 impl Scope<'_> {
     /// Binds the computed tags, and adds them to the GROUP BY tags. The sources and the expressions on points
@@ -63,8 +64,8 @@ impl Scope<'_> {
             _ => Vec::from_iter(types.iter()),
         };
         if let [first, second, ..] = types[..] {
-            bail!(
-                "INTO stopped, because {name} has the types {} and {}; copy their time ranges or \
+            return Err(QueryError::MixedTypes(truncate_for_error(format!(
+                "INTO cannot copy {name}, which has the types {} and {}; copy their time ranges or \
                  measurements separately, or choose one with a cast",
                 first.name(),
                 second.name()

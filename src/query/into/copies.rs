@@ -13,7 +13,7 @@ use super::PointRows;
 use crate::bind::catalog::Catalog;
 use crate::compile::compile;
 use crate::context::{QueryContext, Reservation};
-use crate::error::{QueryError, Result, bail};
+use crate::error::Result;
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
 use crate::select::StatementContext;
@@ -62,7 +62,15 @@ fn namesakes(plan: &Plan) -> Vec<(usize, usize)> {
     pairs
 }
 
-/// Checks that each value of the result gets its own place in storage.
+/// Returns the reason for dropping a point that would overwrite another one of the same statement.
+pub(crate) fn collision(time: i64) -> String {
+    format!(
+        "two points at {} would get the same tags; add * to GROUP BY, or combine them with a function",
+        rfc3339(time)
+    )
+}
+
+/// Drops the points whose values would not get their own place in storage.
 pub(super) struct CopyCheck<'a> {
     plan: &'a Plan,
     namesakes: Vec<(usize, usize)>,
@@ -83,44 +91,52 @@ impl<'a> CopyCheck<'a> {
         Some(Self { plan, namesakes: namesakes(plan), series: None, times: BTreeSet::new(), memory })
     }
 
-    pub(super) fn check_rows(&mut self, batch: &RowBatch, context: &QueryContext) -> Result<()> {
-        for &(first, second) in &self.namesakes {
-            let has_both = |row: &usize| [first, second].iter().all(|at| batch.columns[*at].is_present(*row));
-            if let Some(row) = (0..batch.times.len()).find(has_both) {
-                bail!(
-                    "INTO stopped, because the field {} would get two values at {}; if its type changes in \
-                     that window, choose one with a cast",
-                    self.plan.names[first],
-                    rfc3339(batch.times[row])
-                );
-            }
-        }
-        // The tags of `top` or of date parts tell the rows of a window apart.
-        if !self.plan.point_tags.is_empty() {
-            return Ok(());
-        }
+    pub(super) fn filter_rows(&mut self, batch: &mut RowBatch, context: &QueryContext) -> Result<()> {
         if self.series.replace(batch.series.clone()).as_ref() != Some(&batch.series) {
             (self.times, self.memory) = (BTreeSet::new(), Reservation::new(context));
         }
-        if let Some(time) = batch.times.iter().find(|time| !self.times.insert(**time)) {
-            return Err(QueryError::collision(*time));
+        // The tags of `top` or of date parts tell the rows of a window apart.
+        let has_point_tags = !self.plan.point_tags.is_empty();
+        let mut kept = Vec::with_capacity(batch.times.len());
+        for (row, &time) in batch.times.iter().enumerate() {
+            let has_value = |at: usize| batch.columns[at].is_present(row);
+            if let Some((at, _)) = self.namesakes.iter().find(|it| has_value(it.0) && has_value(it.1)) {
+                context.record_dropped(1, || {
+                    format!(
+                        "the field {} would get two values at {}; if its type changes in that window, choose \
+                         one with a cast",
+                        self.plan.names[*at],
+                        rfc3339(time)
+                    )
+                });
+            } else if has_point_tags || self.times.insert(time) {
+                kept.push(row);
+            } else {
+                context.record_dropped(1, || collision(time));
+            }
+        }
+        if kept.len() < batch.times.len() {
+            batch.retain_rows(&kept);
         }
         if self.plan.row_order() == RowOrder::Time {
-            self.times = batch.times.last().copied().into_iter().collect();
-            return Ok(());
+            if let Some(last) = batch.times.last() {
+                self.times = BTreeSet::from([*last]);
+            }
+        } else if !has_point_tags {
+            self.memory.grow(TIME_BYTES * kept.len() as u64)?;
         }
-        self.memory.grow(TIME_BYTES * batch.times.len() as u64)
+        Ok(())
     }
 
-    /// Fails for a tag value that the write path would alter, because two series could then become one.
-    pub(super) fn check_tags(points: &PointRows<'_>) -> Result<()> {
+    /// Explains a tag value that the write path would alter, because two series could then become one.
+    pub(super) fn altered_tag(points: &PointRows<'_>) -> Option<String> {
         let altered = points.tags.iter().find(|(_, value)| value.ends_with(b"\\") || value.contains(&b'\n'));
-        let Some(((name, value), time)) = altered.zip(points.times.first()) else { return Ok(()) };
-        bail!(
-            "INTO stopped, because the tag {} at {} has a newline or ends in a backslash: {:?}",
+        let ((name, value), time) = altered.zip(points.times.first())?;
+        Some(format!(
+            "the tag {} at {} has a newline or ends in a backslash: {:?}",
             String::from_utf8_lossy(name),
             rfc3339(*time),
             String::from_utf8_lossy(value)
-        )
+        ))
     }
 }

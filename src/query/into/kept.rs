@@ -100,7 +100,7 @@ impl<'a> KeptFilter<'a> {
         }
         self.update_charge(batch.times.len())?;
         // A statement that starts over must not have marked any window as visited.
-        self.charge.commit(super::WRITE_BYTES)?;
+        super::batches::commit(&self.charge)?;
         self.remove_stored(batch);
         Ok(())
     }

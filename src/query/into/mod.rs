@@ -1,36 +1,39 @@
 //! `SELECT … INTO`: converts result rows to points and passes them to the caller's [`PointWriter`].
+//!
+//! A point that cannot be stored does not stop the others. The statement then fails at its end.
 
+mod batches;
 mod copies;
 mod kept;
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, Value};
-use tidemark_influxql::ast::{MeasurementName, SelectStatement};
+use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement};
 
 use super::context::Reservation;
-use super::error::{Result, bail};
+use super::error::{QueryError, Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{Annotations, StatementContext, prepare};
 use super::source::resolve_policy;
 use super::source::{DataSource, PolicyName};
+use batches::Batches;
 use copies::CopyCheck;
+pub(crate) use copies::collision;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
 /// A row that is being written also exists as a slice of its batch, as a point and in a shard's batch.
 const WRITE_COPIES: u64 = 4;
 
-/// Set aside before the first write, because later series may have more rows.
-const WRITE_BYTES: u64 = 256 << 10;
+/// Estimated cost of adding a series to a batch, in nanoseconds.
+const SERIES_NS: u64 = 500;
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
 pub struct PointRows<'a> {
-    pub target: &'a PolicyName,
     pub measurement: &'a [u8],
     pub tags: &'a [(Vec<u8>, Vec<u8>)],
     pub times: &'a [i64],
@@ -39,9 +42,21 @@ pub struct PointRows<'a> {
     pub columns: &'a [Column],
 }
 
-/// The destination of `SELECT … INTO`. Points must be durable when `write` returns.
+impl PointRows<'_> {
+    /// Rows in which every column is null are not written.
+    fn point_count(&self) -> u64 {
+        (0..self.times.len()).filter(|row| self.columns.iter().any(|it| it.is_present(*row))).count() as u64
+    }
+}
+
+/// The destination of `SELECT … INTO`.
 pub trait PointWriter {
-    async fn write(&mut self, rows: PointRows<'_>) -> Result<()>;
+    /// Adds rows to the batch, and returns the memory that the batch holds, in bytes.
+    async fn add(&mut self, rows: PointRows<'_>) -> u64;
+
+    /// Makes the batch durable, and empties it even on failure. Fails with [`QueryError::PartialWrite`] if
+    /// only some points were refused.
+    async fn write(&mut self, target: &PolicyName) -> Result<()>;
 }
 
 /// Splits `0..rows` into runs with equal tag values. Without tags there is a single run.
@@ -63,47 +78,79 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     writer: &mut W,
     sink: &mut dyn ResultSink,
 ) -> Result<()> {
-    let mut memory = Reservation::new(&context.query);
-    let mut parts =
-        Box::pin(copies::split_sources(source, statement, context, &mut memory)).await?.into_iter();
-    let (mut part, mut written) = (Cow::Borrowed(statement), 0);
-    let annotations = loop {
-        if let Some(sources) = parts.next() {
-            part.to_mut().sources = sources;
-        }
-        let (count, annotations) = write_rows(source, &part, context, kept, writer).await?;
-        written += count;
-        if parts.len() == 0 {
-            break annotations;
-        }
+    let Some(target) = statement.target.as_ref().map(|target| &target.measurement) else {
+        bail!("invalid measurement");
     };
-    let row = vec![Cell::Time(0), Cell::Integer(written)];
+    let mut batches = Batches::new(writer, resolve_policy(source, target)?, &context.query);
+    let added = add_measurements(source, statement, target, context, kept, &mut batches).await;
+    // The rows before an error are written too.
+    let written = batches.write().await;
+    let annotations = match (written.and(added), context.query.report_dropped()) {
+        (Err(QueryError::MixedTypes(reason)), Err(dropped)) => {
+            return Err(QueryError::MixedTypes(format!("{reason}; also {dropped}")));
+        }
+        (Err(error), _) | (_, Err(error)) => return Err(error),
+        (Ok(annotations), Ok(())) => annotations,
+    };
+    let row = vec![Cell::Time(0), Cell::Integer(batches.points as i64)];
     sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await?;
     annotations.send_advice(sink).await
 }
 
-/// Returns the number of points written.
-async fn write_rows<D: DataSource, W: PointWriter>(
+/// Runs the statement once, or for each measurement. One that cannot be copied does not stop the others.
+async fn add_measurements<D: DataSource, W: PointWriter>(
     source: &D,
     statement: &SelectStatement,
+    target: &Measurement,
     context: &StatementContext,
     kept: Option<&KeptWindows>,
-    writer: &mut W,
-) -> Result<(i64, Annotations)> {
-    let Some(target) = &statement.target else {
-        bail!("invalid measurement");
-    };
-    let destination = resolve_policy(source, &target.measurement)?;
+    batches: &mut Batches<'_, W>,
+) -> Result<Annotations> {
+    let mut memory = Reservation::new(&context.query);
+    let parts = Box::pin(copies::split_sources(source, statement, context, &mut memory)).await?;
+    if parts.is_empty() {
+        return add_rows(source, statement, target, context, kept, batches).await;
+    }
+    let (mut part, mut annotations) = (statement.clone(), Annotations::default());
+    let (mut first_skipped, mut skipped) = (None, 0);
+    for sources in parts {
+        part.sources = sources;
+        match add_rows(source, &part, target, context, kept, batches).await {
+            Err(QueryError::MixedTypes(reason)) => {
+                first_skipped.get_or_insert_with(|| format!("{}: {reason}", part.sources[0]));
+                skipped += 1;
+            }
+            result => annotations = result?,
+        }
+    }
+    let Some(first) = first_skipped else { return Ok(annotations) };
+    Err(QueryError::MixedTypes(match skipped {
+        1 => format!("skipped the measurement {first}"),
+        _ => format!("skipped {skipped} measurements, such as {first}"),
+    }))
+}
+
+async fn add_rows<D: DataSource, W: PointWriter>(
+    source: &D,
+    statement: &SelectStatement,
+    target: &Measurement,
+    context: &StatementContext,
+    kept: Option<&KeptWindows>,
+    batches: &mut Batches<'_, W>,
+) -> Result<Annotations> {
     let (plan, annotations) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
-    let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
+    let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, target, &context.query));
     let mut charge = context.query.charge();
-    let (mut written, mut copy) = (0i64, CopyCheck::new(statement, &plan, context));
+    let mut copy = CopyCheck::new(statement, &plan, context);
     while let Some(mut batch) = stream.next_boxed().await? {
-        copy.iter_mut().try_for_each(|it| it.check_rows(&batch, &context.query))?;
+        copy.iter_mut().try_for_each(|it| it.filter_rows(&mut batch, &context.query))?;
+        if batch.times.is_empty() {
+            continue;
+        }
         let tag_columns = batch.columns.split_off(fields.len());
-        let measurement = match &target.measurement.name {
+        let measurement = match &target.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),
             _ => batch.series.name.clone(),
         };
@@ -112,18 +159,12 @@ async fn write_rows<D: DataSource, W: PointWriter>(
         if let Some(filter) = &mut filter {
             Box::pin(filter.apply(&mut batch, &measurement, source, context)).await?;
         }
-        // Running the statement again could read the points that it is about to write.
-        charge.commit(WRITE_BYTES)?;
         let tags: Vec<(Vec<u8>, Vec<u8>)> = plan
             .dimensions
             .iter()
             .zip(&batch.series.tags)
             .map(|(name, value)| (name.clone().into_bytes(), value.clone()))
             .collect();
-        // Rows in which every column is null are not written.
-        written += (0..batch.times.len())
-            .filter(|row| batch.columns.iter().any(|column| column.is_present(*row)))
-            .count() as i64;
         for rows in equal_tag_runs(&tag_columns, batch.times.len()) {
             let mut tags = tags.clone();
             for (name, column) in plan.point_tags.iter().zip(&tag_columns) {
@@ -137,22 +178,16 @@ async fn write_rows<D: DataSource, W: PointWriter>(
             tags.sort();
             let columns: Vec<Column> =
                 batch.columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
-            let (destination, measurement, times) = (&destination, &measurement, &batch.times[rows]);
-            let points = PointRows {
-                target: destination,
-                measurement,
-                tags: &tags,
-                times,
-                fields: &fields,
-                columns: &columns,
-            };
-            if copy.is_some() {
-                CopyCheck::check_tags(&points)?;
+            let (measurement, times) = (&measurement, &batch.times[rows]);
+            let points = PointRows { measurement, tags: &tags, times, fields: &fields, columns: &columns };
+            match copy.as_ref().and_then(|_| CopyCheck::altered_tag(&points)) {
+                Some(reason) => context.query.record_dropped(points.point_count(), || reason),
+                None => batches.add(points).await?,
             }
-            writer.write(points).await?;
+            context.query.consume_cpu_budget(SERIES_NS).await?;
         }
     }
-    Ok((written, annotations))
+    Ok(annotations)
 }
 
 #[cfg(test)]
@@ -167,12 +202,26 @@ mod tests {
     use crate::source::memory::MemorySource;
     use crate::{Limits, QueryContext};
 
-    /// Records the written points as strings.
+    /// Records the written points as strings, and refuses those of the measurement `bad`.
     #[derive(Default)]
-    struct RecordingWriter(Vec<String>);
+    struct RecordingWriter {
+        batch: Vec<String>,
+        stored: Vec<String>,
+        writes: usize,
+    }
+
+    /// Makes a batch hold 16 points.
+    const POINT_BYTES: u64 = 256 << 10;
 
     impl PointWriter for RecordingWriter {
-        async fn write(&mut self, rows: PointRows<'_>) -> Result<()> {
+        async fn write(&mut self, _: &PolicyName) -> Result<()> {
+            self.writes += usize::from(!self.batch.is_empty());
+            let dropped = self.batch.extract_if(.., |point| point.starts_with("bad")).count() as u64;
+            self.stored.append(&mut self.batch);
+            if dropped > 0 { Err(QueryError::PartialWrite { reason: "bad".into(), dropped }) } else { Ok(()) }
+        }
+
+        async fn add(&mut self, rows: PointRows<'_>) -> u64 {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             for (row, time) in rows.times.iter().enumerate() {
                 let tags: String = rows
@@ -185,24 +234,70 @@ mod tests {
                     .filter_map(|(name, column)| Some(format!("{}={:?}", text(name), column.get(row)?)))
                     .collect();
                 if !fields.is_empty() {
-                    self.0.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
+                    self.batch.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
                 }
             }
-            Ok(())
+            POINT_BYTES * self.batch.len() as u64
+        }
+    }
+
+    impl RecordingWriter {
+        fn points(&self) -> String {
+            self.stored.join("|").replace("Float(", "").replace(".0)", "")
         }
     }
 
     fn written(source: &MemorySource, query: &str, kept: Option<&KeptWindows>) -> String {
+        let (writer, result) = run(source, query, kept);
+        result.map_or_else(|error| error.to_string(), |()| writer.points())
+    }
+
+    fn run(source: &MemorySource, query: &str, kept: Option<&KeptWindows>) -> (RecordingWriter, Result<()>) {
         let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
             panic!("not a SELECT: {query}");
         };
         let context =
             StatementContext { query: QueryContext::new(Limits::default()), now: 100, wants_advice: false };
         let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
-        if let Err(error) = block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink)) {
-            return error.to_string();
+        let result = block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink));
+        (writer, result)
+    }
+
+    #[test]
+    fn batches_are_bounded_and_continue_after_refused_points() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        let lines = (0..20).flat_map(|at| [format!("bad,h={at} v=1 1\n"), format!("m{at} v=1 1\n")]);
+        write(&mut source, "db", "", 1, &String::from_iter(lines));
+        for fields in ["last(v)", "last(*) AS *"] {
+            let (writer, result) =
+                run(&source, &format!("{fields} INTO db..:MEASUREMENT FROM /.*/ GROUP BY *"), None);
+            assert_eq!(result, Err(QueryError::PartialWrite { reason: "bad".into(), dropped: 20 }));
+            assert_eq!((writer.stored.len(), writer.writes), (20, 3), "{fields}");
         }
-        writer.0.join("|").replace("Float(", "").replace(".0)", "")
+    }
+
+    #[test]
+    fn copy_drops_only_what_it_cannot_store() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "m,dc=x v=1 1\nm,dc=y v=1 1\nm,dc=z v=1 1\nm,dc=y v=2 2");
+        write(&mut source, "db", "", 1, "t v=1 1\nt v=\"on\" 604800000000000\nu v=3 1");
+        for (query, expected, error) in [
+            ("v INTO k FROM m GROUP BY host AS h", "k,h= v=1 1|k,h= v=2 2", "function dropped=2"),
+            ("v INTO k FROM m GROUP BY host AS h LIMIT 9", "k,h= v=1 1|k,h= v=2 2", "function dropped=2"),
+            (
+                r"v INTO k FROM m GROUP BY CASE dc WHEN 'y' THEN 'c\\' ELSE dc END AS dc",
+                "k,dc=x v=1 1|k,dc=z v=1 1",
+                "dropped=2",
+            ),
+            ("count(*) AS * INTO db..:MEASUREMENT FROM t, u", "u v=Integer(1) 0", "cast dropped=1"),
+            ("* INTO db..:MEASUREMENT FROM t, u GROUP BY host AS h", "u,h= v=3 1", "skipped the measurement"),
+        ] {
+            let (writer, result) = run(&source, query, None);
+            assert_eq!(writer.points(), expected, "{query}");
+            assert!(result.as_ref().is_err_and(|it| it.to_string().contains(error)), "{query}: {result:?}");
+        }
     }
 
     /// Recorded from influxd 1.6.7.

@@ -8,16 +8,18 @@ use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::points::{Points, Series};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::{PointRows, PointWriter};
+use tidemark_query::source::PolicyName;
 
 use crate::cores::Cores;
 use crate::read::FanOut;
-use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
+use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.
 pub(crate) struct IntoWriter<'a> {
     writer: &'a Rc<Writer<WriteBackend>>,
     cores: &'a Cores,
     source: &'a FanOut,
+    batch: Points,
     yield_budget: YieldBudget,
 }
 
@@ -26,7 +28,7 @@ const FIELD_NS: u64 = 50;
 
 impl<'a> IntoWriter<'a> {
     pub(crate) fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores, source: &'a FanOut) -> Self {
-        Self { writer, cores, source, yield_budget: YieldBudget::new() }
+        Self { writer, cores, source, batch: Points::default(), yield_budget: YieldBudget::new() }
     }
 }
 
@@ -41,18 +43,25 @@ fn add_row(points: &mut Points, series: Series, rows: &PointRows<'_>, row: usize
 }
 
 impl PointWriter for IntoWriter<'_> {
-    async fn write(&mut self, rows: PointRows<'_>) -> Result<()> {
-        let mut points = Points::default();
+    async fn add(&mut self, rows: PointRows<'_>) -> u64 {
         let tags = rows.tags.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
-        let series = points.series(rows.measurement, tags);
+        let series = self.batch.series(rows.measurement, tags);
         for row in 0..rows.times.len() {
-            add_row(&mut points, series, &rows, row);
+            add_row(&mut self.batch, series, &rows, row);
             self.yield_budget.consume(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
         }
-        let id = self.source.names().container_id(&rows.target.database, &rows.target.retention_policy);
+        self.batch.allocated_bytes().max(self.batch.bytes()) as u64
+    }
+
+    async fn write(&mut self, target: &PolicyName) -> Result<()> {
+        let points = std::mem::take(&mut self.batch);
+        if points.is_empty() {
+            return Ok(());
+        }
+        let id = self.source.names().container_id(&target.database, &target.retention_policy);
         let request = WriteRequest {
-            database: &rows.target.database,
-            retention_policy: &rows.target.retention_policy,
+            database: &target.database,
+            retention_policy: &target.retention_policy,
             destination_id: id,
             precision: Precision::Nanosecond,
             consistency: Consistency::Reachable,
@@ -61,6 +70,9 @@ impl PointWriter for IntoWriter<'_> {
             validate_keys: false,
         };
         let written = self.writer.write_points(&request, &points).await;
-        written.map(drop).map_err(|error| QueryError::statement(error.to_string()))
+        written.map(drop).map_err(|error| match error {
+            WriteError::Partial { reason, dropped, .. } => QueryError::PartialWrite { reason, dropped },
+            error => QueryError::statement(error.to_string()),
+        })
     }
 }

@@ -3,6 +3,7 @@
 mod advice;
 mod cancellation;
 mod hostile;
+mod into;
 mod limits;
 mod overload;
 mod query;

@@ -20,17 +20,18 @@ use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
 use super::select_stream::window_limit_error;
 use crate::context::{QueryContext, Reservation};
-use crate::error::{QueryError, Result};
+use crate::error::Result;
 use crate::functions::fill::fill_columns;
 use crate::functions::histogram::Histogram;
 use crate::functions::steps::{PASS_NS, STEP_ROWS};
+use crate::into::collision;
 use crate::plan::Plan;
 use crate::plan::operators::{Regrouping, TagOrigin};
 use crate::rows::{self, RowBatch, SeriesId};
 
 /// Estimated fixed cost of handling one column or call of a group, in nanoseconds.
 const GROUP_NS: u64 = 200;
-/// A streamed plan collects this many bytes of rows, or a sixteenth of its budget, because each write syncs.
+/// A streamed plan collects this many bytes of rows, or a sixteenth of its budget, to write long runs.
 const STREAMED_BYTES_MAX: u64 = 16 << 20;
 
 struct Group<'a> {
@@ -161,13 +162,17 @@ impl<'a> RegroupStream<'a> {
             }
             let times = rows.iter().map(|row| batch.times[*row]).collect();
             let columns = inputs.iter().map(|column| rows::take(column, &rows)).collect();
-            let part = RowBatch::new(group.series.clone(), times, columns);
+            let mut part = RowBatch::new(group.series.clone(), times, columns);
             // INTO cannot compare the rows of different turns.
             let last_time = std::mem::replace(&mut group.last_time, part.times.last().copied());
             if regrouping.is_streamed && plan.calls.is_empty() && last_time == Some(part.times[0]) {
-                return Err(QueryError::collision(part.times[0]));
+                let repeats = part.times.iter().take_while(|time| **time == part.times[0]).count();
+                context.record_dropped(repeats as u64, || collision(part.times[0]));
+                part.retain_range(repeats..part.times.len());
             }
-            self.collected_bytes += group.push(plan, part, context).await?;
+            if !part.times.is_empty() {
+                self.collected_bytes += group.push(plan, part, context).await?;
+            }
             context
                 .consume_cpu_budget((GROUP_NS + PASS_NS * rows.len() as u64) * (1 + inputs.len() as u64))
                 .await?;

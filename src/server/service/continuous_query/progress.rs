@@ -118,6 +118,22 @@ impl Progress {
         self.pass.record_success(step).as_slice().iter().for_each(|range| self.remove_computed(*range));
     }
 
+    /// Returns whether the windows of `step` have not been stored since they became due or were missed.
+    pub(super) fn is_first_attempt(&self, step: Step) -> bool {
+        let covers = |range: &TimeRange| range.intersect(&step.finished) == step.finished;
+        let has_not_failed = self.catch_up.as_ref().is_some_and(|catch_up| catch_up.failures == 0);
+        !step.finished.is_empty()
+            && (self.scheduled_ranges.as_slice().iter().any(covers)
+                || has_not_failed && self.missed_ranges().iter().any(covers))
+    }
+
+    /// Keeps the windows pending for the points that were dropped. A retry also replaces the stored results,
+    /// so like any recomputation, it must not read a window that has partly expired.
+    pub(super) fn record_partial_write(&mut self, step: Step) {
+        self.scheduled_ranges.remove(step.finished);
+        self.pass.record_failure(step);
+    }
+
     /// Returns the windows that are still to compute and that the current pass has not tried.
     pub(super) fn untried_ranges(&self) -> TimeRangeSet {
         let mut ranges = self.all_ranges();

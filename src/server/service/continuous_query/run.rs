@@ -78,6 +78,12 @@ impl Service {
                         "continuous query read a stale replica; its windows will be computed again"
                     );
                 }
+                // The other points are stored, so a backlog goes on at full speed. Retries are throttled.
+                Err(error @ QueryError::PartialWrite { .. }) if progress.is_first_attempt(step) => {
+                    has_succeeded = true;
+                    progress.record_partial_write(step);
+                    self.record_failure(&job.key, &job.database, error.to_string());
+                }
                 Err(error) => {
                     let size = job.definition.smaller_size(step.finished);
                     match size
@@ -98,7 +104,8 @@ impl Service {
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.end_run(failed_ranges > 0 && !has_succeeded);
-            progress.record_attempt(failed_ranges > 0, runtime.monotonic_ns());
+            let ends_with_failures = progress.pass.has_failed_windows() && !progress.pass.has_backlog();
+            progress.record_attempt(failed_ranges > 0 || ends_with_failures, runtime.monotonic_ns());
         }
     }
 
@@ -274,6 +281,8 @@ fn depends_on_windows(error: &QueryError) -> bool {
         && matches!(
             error,
             QueryError::Statement(_)
+                | QueryError::PartialWrite { .. }
+                | QueryError::MixedTypes(_)
                 | QueryError::TooManySeries { .. }
                 | QueryError::TooManyBuckets { .. }
                 | QueryError::TooManyPoints { .. }
