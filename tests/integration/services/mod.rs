@@ -2,6 +2,7 @@
 
 mod alerts;
 mod continuous_query;
+mod failing_queries;
 mod redelivery;
 mod statistics;
 mod subscription;

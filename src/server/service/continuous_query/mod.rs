@@ -45,6 +45,7 @@ use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
 use tidemark_runtime::Priority;
 
+use crate::cores::service_problems::{RaisedProblem, ServiceProblem};
 use crate::cores::{Cores, Now, counters};
 use crate::statement::executor::Executor;
 use crate::write::{WriteBackend, Writer};
@@ -131,6 +132,8 @@ pub(crate) struct Service {
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     late_reports: ReportCollector,
+    /// Set while any query has an error.
+    problem: Option<RaisedProblem>,
 }
 
 impl Service {
@@ -157,6 +160,7 @@ impl Service {
             settings,
             is_watching: true,
             late_reports: ReportCollector::default(),
+            problem: None,
         }
     }
 
@@ -223,7 +227,19 @@ impl Service {
             }
             None => self.run_round(self.cores.likely_time(), None).await,
         }
+        self.update_problem();
         self
+    }
+
+    /// Lists the failing queries as a problem of this node. Every user may read it, so it has no names.
+    fn update_problem(&mut self) {
+        let cause = match self.progress.values().filter(|progress| !progress.error.is_empty()).count() {
+            0 => None,
+            1 => Some("1 continuous query is failing".to_owned()),
+            count => Some(format!("{count} continuous queries are failing")),
+        };
+        let problems = self.cores.service_problems();
+        self.problem = cause.map(|cause| problems.raise(ServiceProblem::ContinuousQueryFailing, cause));
     }
 
     /// Runs the queries that match `request`, even if they are not due. Their schedules do not change.
