@@ -1,7 +1,8 @@
-//! Finds conditions that can never match. In an extension, they are errors. InfluxDB's WHERE accepts them, so
-//! they only get advice there.
+//! Finds conditions that can never match. In an extension, they are errors, unless the clause also makes the
+//! comparison in a type that fits. InfluxDB's WHERE accepts them, so they only get advice there.
 
-use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill};
+use hashbrown::HashSet;
+use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill, VarRef};
 use tidemark_influxql::quote_string;
 
 use super::scope::Scope;
@@ -9,7 +10,17 @@ use super::tree::{Node, Typed};
 use super::types::{Type, Types};
 use crate::compile::date_part::part_of;
 use crate::compile::walk::{as_name, references};
+use crate::error::Result;
 use crate::functions::table::Function;
+
+/// A comparison in an extension that cannot match, and the message about it.
+pub(super) struct Mismatch(Compared, String);
+
+enum Compared {
+    Field(Typed),
+    /// The name of a tag, and the literal as a tag value.
+    Tag(String, String),
+}
 
 impl Scope<'_> {
     pub(super) fn report(&self, message: String, in_extension: bool) {
@@ -34,10 +45,8 @@ impl Scope<'_> {
             let read = self.types(name, member);
             if read == Type::Tag.into() && cast.is_some_and(Type::is_field) && !self.reads_subquery() {
                 if !self.types_elsewhere(name, member).await.is_ok_and(Types::has_field) {
-                    return self.report(
-                        format!("{var} can never match: {name} is a tag, which no cast converts"),
-                        in_extension,
-                    );
+                    let message = format!("{var} can never match: {name} is a tag, which no cast converts");
+                    return self.report_on_tag(written, message, in_extension);
                 }
             } else if problem.is_some() && compared[at].has_field() {
                 let elsewhere = self.types_elsewhere(name, member).await.unwrap_or_default();
@@ -59,9 +68,17 @@ impl Scope<'_> {
         } else if mismatch(written, compared).is_none() {
             self.advise(format!("{shown} matches only a type that the name has at other times"));
         } else if let Some(field) = field.filter(|_| in_extension) {
-            self.mismatched_fields.push((field.clone(), message));
+            self.mismatches.push(Mismatch(Compared::Field(field.clone()), message));
         } else {
-            self.report(message, in_extension);
+            self.report_on_tag(written, message, in_extension);
+        }
+    }
+
+    fn report_on_tag(&mut self, written: &Binary, message: String, in_extension: bool) {
+        let compared = name_and_operand(written).filter(|_| in_extension);
+        match compared.and_then(|(var, operand)| Some(Compared::Tag(var.name.clone(), tag_value(operand)?))) {
+            Some(tag) => self.mismatches.push(Mismatch(tag, message)),
+            None => self.report(message, in_extension),
         }
     }
 
@@ -81,13 +98,45 @@ impl Scope<'_> {
         }
     }
 
-    /// Reports the mismatches of the fields in one column or clause. One that also compares the field in its
-    /// current type, as `state IN (1, 'on')` does, is written to survive a change of type.
-    pub(super) fn report_mismatched_fields(&mut self) {
-        for (field, message) in std::mem::take(&mut self.mismatched_fields) {
-            self.report(message, !self.matched_fields.contains(&field));
+    /// Reports the mismatches in one column or clause. It is written to work with either type if it also
+    /// compares the field in its current type, as in `state IN (1, 'on')`, or the tag with the same value as
+    /// text, as in `code IN (500, '500')`.
+    pub(super) async fn report_mismatches(&mut self, clause: &Expr) -> Result<()> {
+        let matched = std::mem::take(&mut self.matched_fields);
+        if self.mismatches.is_empty() {
+            return Ok(());
         }
-        self.matched_fields.clear();
+        let (mut texts, mut regexes) = (HashSet::new(), Vec::new());
+        clause.walk(&mut |expr| {
+            let Expr::Binary(binary) = expr else { return };
+            let compared = name_and_operand(binary);
+            match compared.filter(|(var, _)| !Type::of_cast(var.data_type).is_some_and(Type::is_field)) {
+                Some((var, Expr::Regex(regex))) => regexes.push((&var.name, regex)),
+                Some((var, text @ Expr::String(_)))
+                    if matches!(binary.op, BinaryOp::Equal | BinaryOp::NotEqual) =>
+                {
+                    texts.extend(tag_value(text).map(|value| (var.name.clone(), value)));
+                }
+                _ => {}
+            }
+        });
+        let mismatches = std::mem::take(&mut self.mismatches);
+        let mut has_alternative = Vec::from_iter(mismatches.iter().map(|mismatch| match &mismatch.0 {
+            Compared::Field(field) => matched.contains(field),
+            Compared::Tag(name, value) => texts.contains(&(name.clone(), value.clone())),
+        }));
+        for (other, regex) in regexes {
+            self.binder.context.yield_if_due().await?;
+            let Ok(pattern) = regex.compile() else { continue };
+            for (mismatch, found) in mismatches.iter().zip(&mut has_alternative) {
+                *found |= matches!(&mismatch.0, Compared::Tag(name, value)
+                    if name == other && pattern.is_match(value.as_bytes()));
+            }
+        }
+        for (Mismatch(_, message), has_alternative) in mismatches.into_iter().zip(has_alternative) {
+            self.report(message, !has_alternative);
+        }
+        Ok(())
     }
 
     /// Checks for text that is compared with an unknown name. That may be a field which has not been written
@@ -150,6 +199,29 @@ impl Scope<'_> {
 /// Formats an operand as it was written.
 fn shown(expr: &Expr) -> String {
     part_of(expr).map_or_else(|| expr.to_string(), |part| format!("date_part('{}', time)", part.name()))
+}
+
+/// Returns the name on one side of a comparison, and the other side.
+fn name_and_operand(binary: &Binary) -> Option<(&VarRef, &Expr)> {
+    let sides =
+        as_name(&binary.left).zip(Some(&binary.right)).or(as_name(&binary.right).zip(Some(&binary.left)));
+    sides.filter(|_| binary.op.is_comparison())
+}
+
+/// Returns a literal as text. All spellings of a number give the same text.
+fn tag_value(literal: &Expr) -> Option<String> {
+    Some(match literal {
+        Expr::Integer(value) => value.to_string(),
+        Expr::Unsigned(value) => value.to_string(),
+        Expr::Number(value) => value.to_string(),
+        Expr::Boolean(value) => value.to_string(),
+        Expr::String(text) => match (text.parse::<i128>(), text.parse::<f64>()) {
+            (Ok(value), _) => value.to_string(),
+            (_, Ok(value)) => value.to_string(),
+            _ => text.clone(),
+        },
+        _ => return None,
+    })
 }
 
 /// Returns the item of `NOT IN` at one end of a conjunction, and its type, if it is a literal.

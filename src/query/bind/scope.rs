@@ -11,6 +11,7 @@ use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
 
 use super::catalog::Catalog;
+use super::comparisons::Mismatch;
 use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
 use crate::compile::CompiledSelect;
@@ -56,9 +57,9 @@ pub(super) struct Scope<'a> {
     pub fields: Vec<Typed>,
     pub named_fields: HashMap<String, usize>,
     pub hidden_fields: HashMap<Typed, usize>,
-    /// The fields that the current column or clause compares with a fitting type, and with another.
+    /// The fields that the current column or clause compares with a fitting type.
     pub matched_fields: HashSet<Typed>,
-    pub mismatched_fields: Vec<(Typed, String)>,
+    pub mismatches: Vec<Mismatch>,
     /// The first error of an operator in the current column, and of a function's argument in any column.
     pub operator_error: Option<QueryError>,
     pub argument_error: Option<QueryError>,
@@ -170,7 +171,7 @@ impl<'a> Scope<'a> {
             named_fields: HashMap::new(),
             hidden_fields: HashMap::new(),
             matched_fields: HashSet::new(),
-            mismatched_fields: Vec::new(),
+            mismatches: Vec::new(),
             operator_error: None,
             argument_error: None,
         }

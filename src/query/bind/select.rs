@@ -65,7 +65,6 @@ fn bind_level<'a>(
         let fields = scope.expand_wildcards().await?;
         scope.detect_join(&fields).await?;
         scope.bind_where().await?;
-        scope.report_mismatched_fields();
         let fields = if statement.target.is_none() { with_ranked_tags(fields) } else { fields };
         let error = scope.bind_fields(&fields).await?;
         if !statement.computed_tags.is_empty() {
@@ -80,7 +79,7 @@ fn bind_level<'a>(
         }
         if let Some(condition) = &statement.having {
             having = Some(scope.bind_expr(condition, Position::new(Role::Having)).await?);
-            scope.report_mismatched_fields();
+            scope.report_mismatches(condition).await?;
         }
         having.iter().for_each(|having| scope.check_zero_count(having));
         if statement.sorts_by_values() {
@@ -164,7 +163,7 @@ impl Scope<'_> {
                 self.conditions[source].clone_from(&bound);
             }
         }
-        Ok(())
+        self.report_mismatches(condition).await
     }
 
     /// Binds the select list, and returns its first type error. As in InfluxDB, an outer query takes a column
@@ -184,20 +183,23 @@ impl Scope<'_> {
                 self.advise(error.to_string());
                 (bound.kind, first_error) = (Type::Unknown, first_error.or(Some(error)));
             }
-            self.report_mismatched_fields();
+            self.report_mismatches(&field.expr).await?;
             has_extension |= in_extension;
             self.fields.push(bound);
             self.consume(4).await?;
         }
         let mut columns = self.fields.iter().flat_map(Typed::columns);
+        // A wildcard may stand for fields at other times.
+        let has_wildcard = self.select.has_field_wildcard;
         if self.select.is_raw
+            && (self.has_data() || !has_wildcard)
             && !fields.is_empty()
             && !self.reads_subquery()
             && columns.all(|it| it.kind == Type::Tag)
         {
             self.report(
                 "at least 1 non-time field must be queried; tags alone select no points".into(),
-                has_extension,
+                has_extension && !has_wildcard,
             );
         }
         Ok(first_error)

@@ -29,7 +29,7 @@ impl Scope<'_> {
             if !self.joined.is_empty() && value.columns().any(|column| column.kind != Type::Tag) {
                 bail!("GROUP BY {tag}: a join needs unqualified tags");
             }
-            self.report_mismatched_fields();
+            self.report_mismatches(&tag.expr).await?;
             let renamed = as_name(&tag.expr).filter(|_| value.kind == Type::Tag).map(|it| it.name.clone());
             self.computed_tags.push(ComputedTag {
                 name,
@@ -69,7 +69,7 @@ impl Scope<'_> {
                  measurements separately, or choose one with a cast",
                 first.name(),
                 second.name()
-            );
+            ))));
         }
         Ok(())
     }
@@ -101,7 +101,7 @@ impl Scope<'_> {
                 Some(tag) if self.is_grouped(&tag.name) || !self.has_data() => self.tag_key(&tag.name),
                 Some(other) => bail!("{other} in SORDER BY is neither an aggregate nor a GROUP BY tag"),
             };
-            self.report_mismatched_fields();
+            self.report_mismatches(&key.expr).await?;
             keys.push((bound, key.ascending));
         }
         let shows_numbers = self.outer.is_none()

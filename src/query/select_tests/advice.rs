@@ -10,7 +10,7 @@ fn sample() -> MemorySource {
     )
 }
 
-fn run(source: &MemorySource, query: &str, wants_advice: bool) -> CollectingSink {
+pub(super) fn run(source: &MemorySource, query: &str, wants_advice: bool) -> CollectingSink {
     let Statement::Select(statement) = parse_and_resolve(&format!("SELECT {query}")) else {
         panic!("{query}")
     };
@@ -86,6 +86,9 @@ fn extensions_reject_what_can_never_match() {
         ("sum(CASE WHEN code = 500 OR ok THEN millis END) FROM http", "code = 500 can never match"),
         ("sum(CASE WHEN code + 1 = 501 THEN millis END) FROM http", "incompatible types"),
         ("count(millis) FROM http WHERE code IN ('200', 500)", "code is a tag"),
+        ("count(millis) FROM http WHERE code IN (500) AND code != ''", "code is a tag"),
+        ("count(millis) FROM http WHERE code IN (500) OR host = '500'", "code is a tag"),
+        ("count(millis) FROM http WHERE code NOT IN (500, '500')", "a list for each type"),
         ("count(millis) FROM http WHERE host IN (web-prod)", "single quotes"),
         ("sum(CASE WHEN code::integer = 500 THEN millis END) FROM http", "is a tag"),
         ("sum(x) FROM (SELECT millis AS x FROM http) WHERE code IN (500) GROUP BY code", "code is a tag"),
@@ -104,6 +107,36 @@ fn extensions_reject_what_can_never_match() {
     ] {
         let response = query_json(&source, &format!("SELECT {query}"));
         assert!(response.contains("\"error\"") && response.contains(expected), "{query}: {response}");
+    }
+}
+
+#[test]
+fn tag_may_be_compared_with_a_value_in_both_spellings() {
+    let source = sample();
+    for query in [
+        "sum(millis) FROM http WHERE code IN (500, '500')",
+        "sum(millis) FROM http WHERE code IN (500, 1.5, true) OR code = '500' OR code IN ('1.50', 'true')",
+        "sum(millis) FROM http WHERE code NOT IN (200) OR code NOT IN ('200')",
+        "sum(millis) FROM http GROUP BY code HAVING code = 500 OR '500' = code",
+        "sum(CASE WHEN code = 500 THEN millis WHEN code = '500' THEN millis END) FROM http",
+        "sum(CASE WHEN code >= 500 OR code =~ /^5/ THEN millis END) FROM http",
+        "sum(CASE WHEN code::integer = 500 OR code::tag = '500' THEN millis END) FROM http",
+        "sum(http.millis) FROM http, meter WHERE http.code = 500 OR http.code = '500'",
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), "[[0,95", "{query}");
+        assert!(run(&source, query, true).messages[0].1.contains("can never match"), "{query}");
+    }
+}
+
+#[test]
+fn wildcard_beside_an_extension_may_match_no_field() {
+    let source = sample();
+    for query in [
+        "*, date_part('hour', time) FROM absent",
+        "*, CASE WHEN host::tag = 'h0' THEN 1 END FROM absent",
+        "/absent/, date_part('hour', time) FROM http",
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), EMPTY, "{query}");
     }
 }
 
