@@ -13,6 +13,7 @@ use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result, bail};
 use super::exec::PlanStream;
 use super::functions::table::Function;
+use super::plan::date_parts::advise_on_date_parts;
 use super::plan::pushdown::ScanSupport;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
@@ -73,7 +74,11 @@ pub(crate) async fn prepare<D: DataSource>(
     if compiled.interval.is_some() && !compiled.is_raw && compiled.start > super::window::MIN_TIME {
         check_buckets(&plan, compiled.start, compiled.end, &context.query.limits())?;
     }
-    Ok((plan, Annotations { time_name: compiled.time_name, advice: bound.advice }))
+    let mut advice = bound.advice;
+    if context.wants_advice {
+        advice.extend(Box::pin(advise_on_date_parts(&bound.select, &context.query)).await);
+    }
+    Ok((plan, Annotations { time_name: compiled.time_name, advice }))
 }
 
 fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {

@@ -131,7 +131,9 @@ impl Scope<'_> {
         }
         let is_held = |function| function == Function::TimeWeightedMean;
         if select.start >= select.now && select.columns().any(|column| calls_any(column, is_held)) {
-            self.advise("time_weighted_mean() ends at now(); use mean() or integral() for the future".into());
+            self.advise(
+                "time_weighted_mean() ends at now() for series without points in this time range".into(),
+            );
         }
         let quoted = select.statement.condition.as_deref().and_then(|it| find_map(it, quoted_operand));
         if let Some(name) = quoted.filter(|name| !self.types(name, None).is_empty()) {

@@ -10,7 +10,6 @@ use crate::compile::walk::{find_map, has_period, statement_calls_any, statement_
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
-use crate::plan::date_parts::check_date_parts;
 use crate::source::DataSource;
 
 /// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it cannot run but has
@@ -37,8 +36,8 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
     // Without a schema, the binder waits for nothing.
     let context = QueryContext::new(Limits::default());
     let bound = compile(statement, now).and_then(|select| block_on(bind(None, &select, &context, false)));
-    match bound.and_then(|bound| block_on(check_date_parts(&bound.select, &context))) {
-        Ok(()) => Ok(None),
+    match bound {
+        Ok(_) => Ok(None),
         Err(error) if is_new_syntax => Err(error),
         Err(error) => Ok(Some(format!("this query cannot run: {error}"))),
     }

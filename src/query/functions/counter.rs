@@ -15,7 +15,7 @@ use super::Points;
 use super::schedule::SelectedTime;
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::window::{Windows, result_time};
+use crate::window::{MAX_TIME, Windows, result_time};
 
 /// Estimated cost of one pair in one window, in nanoseconds.
 const PAIR_NS: u64 = 20;
@@ -29,6 +29,13 @@ pub(crate) enum CounterFunction {
     TimeWeightedMean(Hold),
 }
 
+impl CounterFunction {
+    /// Returns whether a series without points in the time range can have a result.
+    pub(crate) fn counts_silent_series(self) -> bool {
+        matches!(self, Self::TimeWeightedMean(hold) if !hold.is_forecast)
+    }
+}
+
 /// Limits how long a value holds if no other point follows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hold {
@@ -36,6 +43,8 @@ pub(crate) struct Hold {
     pub until: i64,
     /// In nanoseconds.
     pub max_age: Option<i64>,
+    /// Set if the time range starts in the future. Only what has points in it gets a result.
+    pub is_forecast: bool,
 }
 
 impl Hold {
@@ -114,7 +123,8 @@ impl<'a, 'p> Counter<'a, 'p> {
         if let CounterFunction::TimeWeightedMean(hold) = self.function {
             let mut from = segment.last.0.max(self.windows.start);
             let until = hold.end(segment.last.0).min(next.map_or(i64::MAX, |(next, _)| next.first.0));
-            while from < until {
+            // Without an end, the last value would outweigh all others.
+            while from < until && (next.is_some() || until <= MAX_TIME) {
                 let (end, _) = self.open_window(from)?;
                 // At a clock change, a window may not contain the time that it was computed for.
                 let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);

@@ -128,13 +128,14 @@ impl Planner<'_> {
                 }
                 last_times = Some(source);
             }
-            PartKind::Carry { hold: Hold { until: select.now.saturating_add(1), max_age }, last_times }
+            let is_forecast = select.is_forecast();
+            let until = if is_forecast { i64::MAX } else { select.now.saturating_add(1) };
+            PartKind::Carry { hold: Hold { until, max_age, is_forecast }, last_times }
         } else {
             PartKind::Results
         };
         let (mut earlier, Windows { start, end, .. }) = (None, select.windows);
-        let looks_back =
-            matches!(kind, PartKind::Counter(..)) || (self.select.fill.is_carry() && start <= select.now);
+        let looks_back = matches!(kind, PartKind::Counter(..)) || self.select.fill.is_carry();
         if looks_back && !select.reads_subquery() && (MIN_TIME + 1..=end).contains(&start) {
             let mut before = select.selecting(vec![last]).into_raw();
             let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
@@ -184,7 +185,7 @@ fn by_date_parts(select: &mut BoundSelect, partial_interval: Option<Interval>) -
 fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Result<PartKind> {
     let argument = call.args[0].clone();
     select.check_single_origin(&[&argument])?;
-    let schedule = select.take_schedule(&argument)?;
+    let schedule = select.take_schedule(call)?;
     let resolution = schedule.as_ref().map(|schedule| schedule.resolution);
     let function = match (call.function(), select.input_end()) {
         (Some(Function::Increase), _) => CounterFunction::Increase,
@@ -194,14 +195,17 @@ fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Resu
         (_, None) => bail!(
             "time_weighted_mean() needs sources that end at the same time; set the end in the outer WHERE"
         ),
-        _ if resolution.is_some_and(|resolution| resolution < SECOND) => {
-            bail!("date_part: time_weighted_mean does not support parts shorter than a second")
-        }
+        (_, Some(end)) if select.is_forecast() => CounterFunction::TimeWeightedMean(Hold {
+            until: end.saturating_add(1),
+            max_age,
+            is_forecast: true,
+        }),
         (_, Some(end)) => {
             if select.reads_points() {
                 select.narrow((MIN_TIME, select.now));
             }
-            CounterFunction::TimeWeightedMean(Hold { until: end.saturating_add(1).min(select.now), max_age })
+            let until = end.saturating_add(1).min(select.now);
+            CounterFunction::TimeWeightedMean(Hold { until, max_age, is_forecast: false })
         }
     };
     match segment_windows(select, [resolution, max_age]) {

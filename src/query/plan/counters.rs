@@ -1,17 +1,17 @@
 //! Prepares the input of a counter function, which must be all consecutive points of each stored series.
 //!
-//! Conditions on `date_part` must not remove points: the next step would span the excluded time, and the
-//! previous value would hold through it. They become a [`Schedule`] instead, or are refused.
+//! If a condition on `date_part` removes points, the next step spans the excluded time, and the previous
+//! value holds through it. The function's own conditions on time therefore become a [`Schedule`] instead.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{BinaryOp, balanced_tree};
-use tidemark_influxql::duration::DAY;
+use tidemark_influxql::duration::{DAY, SECOND};
 
 use super::eval::ColumnExpr;
-use crate::bind::tree::{BoundSelect, Node, Relation, Typed};
+use crate::bind::tree::{BoundSelect, BoundSource, Node, Relation, Typed};
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
 use crate::functions::table::{Class, Function};
@@ -22,25 +22,24 @@ fn outputs_read(exprs: &[&Typed], at: usize) -> BTreeSet<usize> {
 }
 
 impl BoundSelect {
-    /// Removes the `AND` terms that depend only on the time from the condition, and returns them.
-    pub(super) fn take_schedule(&mut self, argument: &Typed) -> Result<Option<Schedule>> {
+    /// Removes the `AND` terms that depend only on the time from the condition of a counter's `call`, and
+    /// returns them. Durations are measured only to the second.
+    pub(super) fn take_schedule(&mut self, call: &Typed) -> Result<Option<Schedule>> {
+        let argument = &call.args[0];
+        let resolution_min = if call.function() == Some(Function::TimeWeightedMean) { SECOND } else { 1 };
         // The sources of one argument share their condition, also in a join.
         let source =
             (0..self.sources.len()).find(|at| argument.columns().any(|it| it.place_in(*at).is_some()));
         let condition = source.and_then(|at| self.sources[at].condition.clone());
         let terms = condition.iter().flat_map(|it| it.operands(BinaryOp::And)).cloned();
-        let (on_time, others) =
-            terms.partition(|it| it.date_parts().next().is_some() && it.columns().next().is_none());
+        let (on_time, others) = terms.partition(|term| {
+            let resolution = term.date_parts().map(|part| part.resolution()).min();
+            resolution.is_some_and(|it| it >= resolution_min) && term.columns().next().is_none()
+        });
         let conjunction =
             |terms| balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right));
         let others = conjunction(others).map(Rc::new);
         self.sources.iter_mut().for_each(|source| source.condition.clone_from(&others));
-        if self.depends_on_date(vec![argument]) {
-            bail!(
-                "date_part: increase, rate and time_weighted_mean accept it only in their own WHERE, joined \
-                 by AND to any conditions on fields and tags, and accept no other function of time"
-            );
-        }
         let Some(on_time) = conjunction(on_time) else { return Ok(None) };
         let condition = ColumnExpr::compile(&on_time, IntegerDivision::Integer, &mut |_| None)?;
         let resolution = on_time.date_parts().map(|part| part.resolution()).fold(DAY, i64::min);
@@ -48,7 +47,7 @@ impl BoundSelect {
     }
 
     /// Returns whether `date_part` affects the rows of a query, or the values of `exprs` in them.
-    fn depends_on_date<'a>(&'a self, mut exprs: Vec<&'a Typed>) -> bool {
+    pub(super) fn depends_on_date<'a>(&'a self, mut exprs: Vec<&'a Typed>) -> bool {
         exprs.extend(self.sources.iter().filter_map(|source| source.condition.as_deref()));
         exprs.extend(self.computed_tags.iter().map(|tag| &tag.value));
         exprs.dedup_by(|a, b| std::ptr::eq(*a, *b));
@@ -74,6 +73,13 @@ impl BoundSelect {
         });
         let first = ends.next().unwrap_or(Some(self.windows.end));
         first.filter(|_| ends.all(|end| end == first))
+    }
+
+    /// Returns whether the time range, which subqueries may shorten, starts in the future.
+    pub(super) fn is_forecast(&self) -> bool {
+        let is_future =
+            |source: &BoundSource| matches!(&source.relation, Relation::Subquery(it) if it.is_forecast());
+        self.windows.start >= self.now || self.sources.iter().all(is_future)
     }
 
     /// Fails if the stored values that `arguments` read can come from one measurement in several sources,

@@ -1,18 +1,21 @@
-//! Keeps `date_part` from dividing windows, in queries with counter functions.
+//! Advises on the uses of `date_part` that can mislead in queries with counter functions.
 //!
-//! An aggregate's row stands for a whole window, but has only the window's start as its time. A condition on
-//! that would give one tariff the consumption of the whole day. So whatever is computed from date parts alone
-//! must have one value in each window that a row has passed through, unless it is only a label.
+//! - Outside a [schedule](super::counters), it acts on the points, and not on the time between them.
+//! - An aggregate's row stands for a whole window, but has only the window's start as its time. A condition
+//!   on that can give one tariff the consumption of the whole day.
 
+use std::cell::OnceCell;
+
+use hashbrown::HashSet;
 use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::scan::filter::IntegerDivision::{self, Float, Integer};
 use tidemark_influxql::display::rfc3339;
-use tidemark_influxql::duration::{DAY, SECOND};
+use tidemark_influxql::duration::SECOND;
 
 use super::eval::ColumnExpr;
 use crate::bind::tree::{BoundSelect, Node, Typed};
 use crate::context::QueryContext;
-use crate::error::{Result, bail};
+use crate::error::Result;
 use crate::functions::table::{Class, Function};
 use crate::window::{Windows, result_time};
 
@@ -23,16 +26,39 @@ const BATCH_TIMES: usize = 512;
 
 struct Checker<'a> {
     context: &'a QueryContext,
-    /// The inclusive bounds of the shard groups. Without any, the check is a quick one of the last days.
-    stored: Option<(i64, i64)>,
-    now: i64,
+    /// The inclusive bounds of the times that can have rows.
+    range: (i64, i64),
+    /// The first window in which an expression of date parts changes.
+    divided: OnceCell<String>,
 }
 
-pub(crate) async fn check_date_parts(select: &BoundSelect, context: &QueryContext) -> Result<()> {
-    if has_counter(select) {
-        Box::pin(Checker { context, stored: stored_range(select), now: select.now }.level(select)).await?;
-    }
-    Ok(())
+/// Returns the advice for a statement that has been planned. A check that fails gives none.
+pub(crate) async fn advise_on_date_parts(select: &BoundSelect, context: &QueryContext) -> Vec<String> {
+    let Some((first, last)) = stored_range(select).filter(|_| has_counter(select)) else { return Vec::new() };
+    let checker = Checker { context, range: (first, last.max(select.now)), divided: OnceCell::new() };
+    _ = checker.level(select).await;
+    let on_points = acts_on_points(select).then(|| {
+        "a function of time selects or changes only the points of increase, rate or time_weighted_mean here, \
+         so a step or held value can span other times; to select times, put date_part in the function's own \
+         WHERE, joined by AND"
+            .to_owned()
+    });
+    let on_windows = checker.divided.into_inner().map(|window| {
+        format!(
+            "date_part sees only the start of each window, but changes within {window}; to divide the result \
+             of increase, rate or time_weighted_mean, use shorter windows or the function's own WHERE"
+        )
+    });
+    on_points.into_iter().chain(on_windows).collect()
+}
+
+/// Returns whether a function of time affects the points that any counter function reads.
+fn acts_on_points(select: &BoundSelect) -> bool {
+    let calls = HashSet::<_>::from_iter(select.fields.iter().flat_map(|field| field.find(Typed::is_counter)));
+    calls.into_iter().any(|call| {
+        let mut input = select.selecting(Vec::new());
+        input.take_schedule(call).is_ok() && input.depends_on_date(vec![&call.args[0]])
+    }) || select.subqueries().any(|(_, inner)| acts_on_points(inner))
 }
 
 fn has_counter(select: &BoundSelect) -> bool {
@@ -124,7 +150,7 @@ impl Checker<'_> {
         Ok((windows, fields))
     }
 
-    /// Fails if any of `exprs` changes within any of the windows.
+    /// Records a window within which any of `exprs` changes.
     async fn check(
         &self,
         exprs: impl Iterator<Item = &Typed>,
@@ -133,16 +159,15 @@ impl Checker<'_> {
     ) -> Result<()> {
         for (expr, windows) in exprs.flat_map(|expr| all.iter().map(move |windows| (expr, windows))) {
             let step = expr.date_parts().map(DatePart::resolution).fold(STEP_MAX, i64::min);
-            if windows.interval.is_some_and(|it| step % it.every == 0 && it.offset % it.every == 0) {
+            if self.divided.get().is_some()
+                || windows.interval.is_some_and(|it| step % it.every == 0 && it.offset % it.every == 0)
+            {
                 continue;
             } else if step < SECOND {
-                bail!("date_part cannot divide windows by parts shorter than a second");
+                self.divided.get_or_init(|| "a second".to_owned());
+                break;
             }
-            let (first, last, step) = match self.stored {
-                Some((first, last)) => (first, last.max(self.now), step),
-                None => (self.now - 8 * DAY, self.now, STEP_MAX),
-            };
-            let (start, end) = (windows.start.max(first), windows.end.min(last));
+            let (start, end) = (windows.start.max(self.range.0), windows.end.min(self.range.1));
             let program = ColumnExpr::compile(expr, division, &mut |_| None)?;
             let mut slots =
                 (start.div_euclid(step)..=end.div_euclid(step)).map(|it| it.saturating_mul(step).max(start));
@@ -155,12 +180,8 @@ impl Checker<'_> {
                 let mut changes =
                     (1..times.len()).filter(|at| values.get(*at) != values.get(at - 1)).map(|at| times[at]);
                 if let Some(time) = changes.find(|time| windows.start_of(*time) != *time) {
-                    bail!(
-                        "date_part cannot divide the window that contains {} in a query with increase, rate \
-                         or time_weighted_mean; choose windows that start there, or apply it to the stored \
-                         points",
-                        rfc3339(time)
-                    );
+                    self.divided.get_or_init(|| format!("the one that contains {}", rfc3339(time)));
+                    break;
                 }
                 self.context.yield_if_due().await?;
             }

@@ -15,7 +15,6 @@ use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
 use tidemark_influxql::ast::Fill;
 
 use super::calls::plan_call;
-use super::date_parts::check_date_parts;
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
 use super::operators::Operator;
@@ -36,7 +35,6 @@ pub(crate) async fn plan(
     context: &QueryContext,
     mut support: ScanSupport,
 ) -> Result<Plan> {
-    check_date_parts(select, context).await?;
     let count = select.dimensions.len();
     let planner = Planner { select, outermost_dimension_count: count, context, part_count: &Cell::new(0) };
     let mut plan = planner.plan(select.dimensions.clone(), count).await?;

@@ -91,24 +91,72 @@ fn selected_durations_follow_clock_changes() {
 }
 
 #[test]
-fn date_conditions_that_would_remove_points_are_refused() {
-    let source = meter();
-    for select in [
-        format!("increase(v) FROM m WHERE {HOUR} < 7 OR h = 'b'"),
-        format!("rate(v) FROM m WHERE {HOUR} < v"),
-        format!("increase(CASE WHEN {HOUR} < 7 THEN v END) FROM m"),
-        format!("time_weighted_mean(v) FROM (SELECT v FROM (SELECT v FROM m WHERE {HOUR} < 7))"),
-        format!("increase(w) FROM (SELECT CASE WHEN {HOUR} < 7 THEN v END AS w FROM m)"),
-        format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m) WHERE x < 7"),
-        format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m HAVING x < 7)"),
-        format!("increase(v) FROM (SELECT v FROM m HAVING {HOUR} < 7)"),
-        format!("increase(max) FROM (SELECT max(v) FROM m GROUP BY {HOUR})"),
-        format!("* FROM (SELECT increase(v) FROM m WHERE {HOUR} < 7 OR v > 9)"),
-        "time_weighted_mean(v) FROM m WHERE date_part('millisecond', time) < 5".to_owned(),
+fn other_uses_of_date_parts_act_on_points_and_get_advice() {
+    let source = &mut meter();
+    // The last point before 07:00 has the value 219.
+    for (select, expected) in [
+        (format!("increase(v) FROM m WHERE {HOUR} < 7 OR h = 'b'"), "219"),
+        (format!("increase(v) FROM m WHERE time >= 1d AND ({HOUR} < 7 OR h = 'b')"), "192"),
+        (format!("rate(v, 1h) FROM m WHERE {HOUR} < v"), "4"),
+        (format!("increase(CASE WHEN {HOUR} < 7 THEN v END) FROM m"), "219"),
+        (format!("increase(CASE WHEN {HOUR} < 7 THEN v END) FROM m WHERE time >= 1d"), "192"),
+        (
+            format!(
+                "time_weighted_mean(CASE WHEN {HOUR} < 6 THEN 1 + 0 * v ELSE 5 END) FROM m WHERE time < 3d"
+            ),
+            "4",
+        ),
+        ("increase(v) FROM (SELECT v FROM m WHERE date_part('year', time) = 1970)".to_owned(), "287"),
+        (format!("increase(v) FROM (SELECT v FROM (SELECT v FROM m WHERE {HOUR} < 7))"), "219"),
+        (format!("increase(w) FROM (SELECT CASE WHEN {HOUR} < 7 THEN v END AS w FROM m)"), "219"),
+        (format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m) WHERE x < 7"), "219"),
+        (format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m HAVING x < 7)"), "219"),
+        (format!("increase(v) FROM (SELECT v FROM m HAVING {HOUR} < 7)"), "219"),
+        (format!("* FROM (SELECT increase(v) FROM m WHERE {HOUR} < 7 OR v > 9)"), "287"),
+        (
+            "time_weighted_mean(v) FROM m WHERE time < 1h AND date_part('millisecond', time) < 5".to_owned(),
+            "1.5",
+        ),
     ] {
-        let response = query_json(&source, &format!("SELECT {select}"));
-        assert!(response.contains("\"error\":\"date_part: "), "{select}: {response}");
+        check(source, &select, expected);
+        assert!(advice(source, &select).contains("only the points"), "{select}");
     }
+    assert_eq!(advice(source, &format!("increase(v) FROM m WHERE {HOUR} < 7 AND h = 'a'")), "");
+}
+
+fn advice(source: &MemorySource, select: &str) -> String {
+    super::advice::run(source, select, true).messages.into_iter().map(|(_, text)| text).collect()
+}
+
+#[test]
+fn date_parts_label_a_window_by_its_start() {
+    let (source, days) = (&mut meter(), "FROM m WHERE time >= 6h AND time < 54h");
+    check(source, &format!("increase(v) {days} GROUP BY time(8h, 6h) HAVING {HOUR} = 22"), "32 32");
+    let shifted = format!("(SELECT increase(v) AS i {days} GROUP BY time(1d, 6h))");
+    check(source, &format!("sum(i) FROM {shifted} WHERE date_part('isodow', time) = 5"), "96");
+    let halves = format!("(SELECT increase(v) AS i {days} GROUP BY time(12h, 6h))");
+    assert_eq!(
+        values(source, &format!("SELECT mean(i) FROM {halves} GROUP BY {HOUR}")),
+        "[[0,48,6],[0,48,18"
+    );
+}
+
+#[test]
+fn values_hold_in_a_future_range_that_has_points() {
+    let hour = |count: i64| (NOW / 3_600 + count) * 3_600;
+    let lines = format!("m,h=old v=99 0\nm,h=a v=2 0\nm,h=a v=4 {}\nm,h=a v=8 {}", hour(3), hour(5));
+    let source = &mut source(&lines, "");
+    let range = format!("WHERE time >= {}s AND time < {}s", hour(2), hour(7));
+    check(source, &format!("time_weighted_mean(v) FROM m {range}"), "5.2");
+    check(source, &format!("time_weighted_mean(v) FROM m {range} GROUP BY time(1h), h"), "2 4 4 8 8");
+    check(source, &format!("time_weighted_mean(v) FROM (SELECT v FROM m {range})"), "6");
+    check(source, &format!("time_weighted_mean(v) FROM m WHERE time >= {}s", hour(3)), "4");
+    check(source, &format!("last(v) FROM m {range} GROUP BY time(1h), h fill(carry)"), "2 4 4 8 8");
+    check(
+        source,
+        &format!("last(v) FROM m {range} GROUP BY time(1h), h fill(carry, 1h)"),
+        "null 4 null 8 null",
+    );
 }
 
 #[test]
@@ -182,7 +230,7 @@ fn lookback_memory_does_not_grow_with_the_series() {
 }
 
 #[test]
-fn date_parts_must_not_divide_the_windows_around_a_counter() {
+fn date_parts_that_divide_the_windows_around_a_counter_get_advice() {
     let counter = |clauses: &str| format!("(SELECT increase(v) AS i FROM m {clauses})");
     let above = |calls: &str, clauses: &str| {
         format!("(SELECT {calls} AS i FROM {} {clauses})", counter("GROUP BY time(1h)"))
@@ -267,13 +315,12 @@ fn date_parts_must_not_divide_the_windows_around_a_counter() {
     }
 }
 
-/// `None` expects the query to be refused.
+/// `None` expects advice that a window is divided.
 #[track_caller]
 fn check_division(select: &str, expected: Option<&str>) {
-    match expected {
-        Some(expected) => check(&mut meter(), select, expected),
-        None => assert!(values(&meter(), &format!("SELECT {select}")).contains("cannot divide"), "{select}"),
-    }
+    let source = &mut meter();
+    assert_eq!(advice(source, select).contains("changes within"), expected.is_none(), "{select}");
+    expected.iter().for_each(|expected| check(source, select, expected));
 }
 
 #[test]

@@ -69,3 +69,33 @@ fn show_and_delete_refuse_a_list_that_cannot_match() {
     node.client().query("d", "DELETE WHERE code NOT IN ('500')");
     check("SHOW SERIES", r#"[["m,code=500,host=a"]]"#);
 }
+
+#[test]
+fn statements_that_can_be_right_run_and_get_advice() {
+    let node = Node::start("");
+    node.client().query("", "CREATE DATABASE d");
+    let lines = String::from_iter((0..48).map(|hour| format!("m,code=500 kwh={hour} {}\n", hour * 3_600)));
+    assert_eq!(node.client().write("db=d&precision=s", &lines).status, 204);
+    for (select, values, advice) in [
+        ("count(kwh) FROM m WHERE code IN (500, '500')", "[[0,48]]", "can never match"),
+        (
+            "increase(kwh) FROM m WHERE time >= 6h AND time < 30h GROUP BY time(8h, 6h) \
+             HAVING date_part('hour', time) = 22",
+            "[[79200,8]]",
+            "only the start of each window",
+        ),
+        (
+            "increase(kwh) FROM (SELECT kwh FROM m WHERE date_part('day', time) = 2)",
+            "[[0,23]]",
+            "only the points",
+        ),
+        ("*, date_part('hour', time) FROM m WHERE time > now()", "", "other time ranges"),
+    ] {
+        let path = format!("/query?db=d&epoch=s&advice=true&q={}", encode(&format!("SELECT {select}")));
+        let body = node.client().request("GET", &path, &[], b"").body;
+        assert!(
+            !body.contains("\"error\"") && body.contains(values) && body.contains(advice),
+            "{select}: {body}"
+        );
+    }
+}

@@ -48,6 +48,8 @@ class Aggregation:
         self.keys = query.keys
         self.direction = "DESC" if query.descending else "ASC"
         self.start, self.end = query.read_range
+        # In a range that starts in the future, values hold beyond now(), in what has points in the range.
+        self.is_forecast = any(level.read_range[0] >= now for level in query.levels)
         self.windows = self.all_windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
         self.in_window = f"CROSS JOIN {self.windows}"
         if query.window:
@@ -153,9 +155,16 @@ class Aggregation:
                 {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
             GROUP BY ALL"""
 
+    def has_points(self, keys: str) -> str:
+        return f"bool_or(t >= {self.start} AND t < {self.end}) OVER (PARTITION BY {keys})"
+
     def time_weighted_mean(self, number: int, call: Call, points: str) -> str:
         query = self.query
-        end = min(self.now, *(level.read_range[1] for level in query.levels))
+        end = min(level.read_range[1] for level in query.levels)
+        if not self.is_forecast:
+            end = min(end, self.now)
+        elif not query.subquery:
+            points += f" QUALIFY {self.has_points(f'{self.keys}, stored_tags')}"
         ends = ["lead(t) OVER w", *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
         slots = f"SELECT {self.start} slot_lo, {end} slot_hi"
         if query.schedule:
@@ -175,14 +184,17 @@ class Aggregation:
 
     def carried(self, calls: dict[int, Call]) -> str:
         """Returns the last raw value of each call's argument before each window, if it still holds."""
-        values = ", ".join(f"arg_max({call.argument.sql}, t) carried{n}" for n, call in calls.items())
-        present = " OR ".join(f"{call.argument.sql} IS NOT NULL" for call in calls.values())
         start = f"greatest(lo, {self.start})"
         recent = f"{start} < t + {self.query.carry_age}" if self.query.carry_age else "true"
-        return f"""
-            SELECT {self.keys}, {values}, lo AS t FROM ({self.source}) JOIN {self.windows} ON t < {start}
-            WHERE ({present}) AND {conjunction(self.query.schedule)} AND {recent} AND {start} <= {self.now}
-            GROUP BY ALL"""
+        holds = "has_points" if self.is_forecast else f"{start} <= {self.now}"
+        return " UNION ALL BY NAME ".join(
+            f"""
+            SELECT {self.keys}, arg_max(arg, t) carried{n}, lo AS t FROM (
+                SELECT {self.keys}, t, {call.argument.sql} AS arg, {self.has_points(self.keys)} has_points
+                FROM ({self.source}) WHERE arg IS NOT NULL AND {conjunction(self.query.schedule)})
+            JOIN {self.windows} ON t < {start} WHERE {recent} AND {holds} GROUP BY ALL"""
+            for n, call in calls.items()
+        )
 
     def filled(self, number: int, call: Call) -> str:
         value = f"grouped.a{number}"

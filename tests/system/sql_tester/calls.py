@@ -1,46 +1,20 @@
 """Generates the function calls of a query whose source, grouping and fill are already chosen."""
 
-import re
 from random import Random
 
-from .influxql import render
 from .model import COUNTERS, DAY, HOUR, Call, Expr, Kind, Precision, Query
-from .oracle import PARTS, resolution
+from .oracle import resolution
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]
 FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
 AGES = [1, HOUR // 2, 7 * HOUR, DAY, 7 * DAY, 10 * DAY + 1, 31 * DAY, 400 * DAY]
 # The oracle tests a schedule once for each slot of the time range. This allows two years of quarter hours.
 SLOTS_MAX = 100_000
-DAY_PARTS = ["day", "dow", "isodow", "doy", "week", "month", "quarter", "year"]
-# The date parts that have one value in each of these windows. The other generated windows have none.
-CONSTANT_PARTS = {
-    "1h": DAY_PARTS, "12h": DAY_PARTS, "1d": DAY_PARTS, "1mo": ["month", "quarter", "year"],
-    "3mo": ["quarter", "year"], "1y": ["year"],
-}
-
-
-def date_parts(query: Query, of_results: bool = False) -> list[str]:
-    """Returns the date parts that divide no window around a counter, in a query's input or its results."""
-    names = list(PARTS)
-    if any(level.calls_any(COUNTERS) for level in query.levels):
-        for level in query.levels if of_results else query.levels[1:]:
-            if level.aggregated:
-                window = level.window.influxql if level.window and level.zone == query.zone else ""
-                names = [name for name in names if name in CONSTANT_PARTS.get(window, [])]
-    return names
 
 
 def counter_functions(query: Query) -> list[str]:
     """Returns the counter functions that a query accepts."""
-    if query.parts or query.transformation or any("date_part" in term.influxql for term in query.where):
-        return []
-    # A subquery may not apply any function to `time`.
-    if query.computed or (query.subquery and re.search(r", time\)|\(time ", render(query.subquery))):
-        return []
-    # Date parts that were chosen earlier could divide the windows of a subquery.
-    has_parts = query.schedule or any("date_part" in call.argument.influxql for call in query.calls)
-    if has_parts and any(inner.aggregated for inner in query.levels[1:]):
+    if query.parts or query.transformation or query.computed:
         return []
     for inner in query.levels[1:]:
         if inner.calls:
@@ -66,7 +40,7 @@ def functions(query: Query, argument: Expr) -> list[str]:
     excluded = ["first", "last"] if query.reads_ties else []
     if argument.precision == Precision.APPROXIMATE:
         excluded += [] if grouped else ["min", "max"]
-    elif argument.numeric and "date_part" not in argument.influxql:
+    elif argument.numeric:
         names += counter_functions(query) * (3 if query.schedule or query.fill == "carry" else 1)
     if argument.huge and argument.kind == "float":
         excluded.append("spread")

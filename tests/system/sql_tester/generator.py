@@ -5,7 +5,7 @@ from dataclasses import replace
 from random import Random
 
 from . import data
-from .calls import AGES, add_call, date_parts, transform
+from .calls import AGES, add_call, transform
 from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived
 from .expressions import combine, date_part, group_tag, tag
 from .influxql import uses
@@ -123,11 +123,9 @@ class Generator:
     def advanced(self, probability: float) -> bool:
         return self.is_advanced and self.chance(probability)
 
-    def some_parts(self, query: Query, count: int = 1, of_results: bool = False) -> list[Expr]:
-        """Returns `count` date parts, or none if the query accepts none."""
-        names = date_parts(query, of_results)
-        names += [name for name in names if name in ("hour", "dow")] * 3
-        return [date_part(self.random.choice(names), query.zone) for _ in range(count) if names]
+    def some_parts(self, query: Query, count: int = 1) -> list[Expr]:
+        names = [*PARTS, *["hour", "dow"] * 3]
+        return [date_part(self.random.choice(names), query.zone) for _ in range(count)]
 
     def query(self, target: str = "", outer: Query | None = None) -> Query:
         """Returns a random query. If it has an INTO clause, it writes to the measurement `target`."""
@@ -189,15 +187,15 @@ class Generator:
         names += [] if query.subquery or "site" in query.tags else ["site"]
         for name in self.random.sample(names, self.random.choice([1, 1, 1, 2]) if operands else 0):
             key = self.expressions.group_key(self.random.choice(operands), operands)
-            if date_parts(query) == list(PARTS) and self.chance(0.12):
+            if self.chance(0.12):
                 quarter = truncate(TIME, "quarter", query.zone)
                 key = self.random.choice([quarter, date_part("dow", query.zone)])
             query.computed[name] = key
         query.tags = sorted([*query.tags, *query.computed])
 
     def choose_grouping(self, query: Query) -> None:
-        if len(date_parts(query)) >= 2 and self.chance(0.12):
-            query.parts = self.random.sample(date_parts(query), self.random.randint(1, 2))
+        if self.chance(0.12):
+            query.parts = self.random.sample(list(PARTS), self.random.randint(1, 2))
             query.fill = self.random.choice(["null", "none"]) if query.window else "null"
         elif query.window and not query.inherits_window and any(f.numeric for f in source_fields(query)):
             fills = ["null", "null", "none", "none", "previous", "linear"]
@@ -236,7 +234,7 @@ class Generator:
         fields = source_fields(query)
         operands = [*fields, *source_tags(query) * 2]
         parts = self.some_parts(query, 2)
-        if parts and self.chance(0.06 if query.outer else 0.15):
+        if self.chance(0.06 if query.outer else 0.15):
             query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
@@ -244,11 +242,14 @@ class Generator:
                 term = self.expressions.comparison(qualify(self.random.choice(fields), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             else:
-                others = parts if parts and self.chance(0.2) else operands
                 operand = self.random.choice(operands)
                 if self.advanced(0.2):
                     operand = self.expressions.scalar(operand, operands)
-                query.where.append(self.expressions.condition(operand, others))
+                term = self.expressions.condition(operand, operands)
+                if self.chance(0.1):
+                    # After AND, the date parts would belong to the schedule.
+                    term = combine("({} OR {})", [term, self.expressions.condition(parts[0], parts)])
+                query.where.append(term)
 
     def add_column(self, query: Query, column: Expr) -> None:
         name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
@@ -299,9 +300,9 @@ class Generator:
         fields, tags = source_fields(query), source_tags(query)
         for field in self.random.choices(fields, k=self.random.randint(1, 3)):
             self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
-        if date_parts(query) and self.chance(0.3):
+        if self.chance(0.3):
             self.add_column(query, self.some_parts(query)[0])
-        if date_parts(query) == list(PARTS) and self.advanced(0.35):
+        if self.advanced(0.35):
             self.add_column(query, self.expressions.time_value(TIME, query.zone))
         if not query.outer and self.advanced(0.08):
             self.add_column(query, self.expressions.age(TIME))
@@ -359,8 +360,8 @@ class Generator:
         if not query.join and self.chance(0.15):
             if query.parts:
                 self.add_column(query, replace(date_part(query.parts[0], query.zone), sql="p0"))
-            elif query.time_range and date_parts(query, of_results=True):
-                self.add_column(query, self.some_parts(query, of_results=True)[0])
+            elif query.time_range:
+                self.add_column(query, self.some_parts(query)[0])
         if self.chance(0.1 if query.outer or query.subquery else 0.25):
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags
             hidden = not query.transformation and self.chance(0.35)

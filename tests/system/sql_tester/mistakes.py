@@ -5,17 +5,13 @@ from random import Random
 from typing import Literal
 
 from . import data
-from .generator import HOURLY_RANGE
-from .influxql import uses
 from .model import COUNTERS, Expr, Query
 
 # Where to add which text, and a part of the error message.
-Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "inner WHERE", "HAVING", "ORDER BY"], str, str]
+Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "HAVING", "ORDER BY"], str, str]
 MISMATCH = "can never match"
 UNKNOWN = "neither an output column nor a GROUP BY tag"
 AMBIGUOUS = "several types"
-DIVIDES = "cannot divide"
-MORNING = "date_part('hour', time) < 7"
 
 
 def name_mistakes(query: Query) -> Iterator[Mistake]:
@@ -35,7 +31,7 @@ def type_mistakes(random: Random, query: Query) -> Iterator[Mistake]:
     if start < data.LATE and end > data.EARLY:
         comparison = random.choice(["host = 5", "host > 'a'", "s = 1", "d = 'ok'", "i =~ /1/", "b != 1"])
         yield "CASE", f"f > 0 OR {comparison}", MISMATCH
-        yield "WHERE", random.choice(["host IN (1, 2)", "f NOT IN ('ok')"]), MISMATCH
+        yield "WHERE", random.choice(["host IN (1, 2)", "host IN (1, '2')", "f NOT IN ('ok')"]), MISMATCH
         yield "WHERE", "host IN (unquoted)", "single quotes"
         if not query.calls and "v0" in query.columns:
             yield "CASE", "f > 0 OR v0 = 1", "is an alias"
@@ -61,48 +57,13 @@ def function_mistakes(query: Query) -> Iterator[Mistake]:
         yield "SELECT", "time_of(mean(f))", "time_of"
 
 
-def schedule_mistakes(query: Query) -> Iterator[Mistake]:
-    if query.subquery:
-        yield "inner WHERE", MORNING, "date_part"
-    else:
-        yield "WHERE", f"({MORNING} OR host = 'a')", "date_part"
-        yield "SELECT", f"time_weighted_mean(CASE WHEN {MORNING} THEN f END)", "date_part"
-    if query.calls_any(["time_weighted_mean"]):
-        yield "WHERE", "date_part('millisecond', time) < 500", "date_part"
-
-
-def returns_counter_result(query: Query) -> bool:
-    """Returns whether any level selects a counter function. One in HAVING or ORDER BY has no result."""
-    columns = [column for level in query.levels for column in level.columns.values()]
-    return any(f"{name}(" in column.influxql for column in columns for name in COUNTERS)
-
-
-def division_mistakes(query: Query) -> Iterator[Mistake]:
-    """Yields conditions on date parts that change within a window."""
-    start, end = query.levels[-1].bounds
-    if min(end, data.LATE) - max(start, data.EARLY) <= HOURLY_RANGE:
-        return
-    if query.subquery and returns_counter_result(query.subquery):
-        yield "WHERE", MORNING, DIVIDES
-    if query.window and not query.parts and returns_counter_result(query):
-        yield "HAVING", MORNING, DIVIDES
-    for inner in query.levels[1:]:
-        if inner.window and not 0 < inner.window.hours <= 24 and returns_counter_result(inner):
-            yield "WHERE", "date_part('doy', time) % 2 = 0", DIVIDES
-
-
 def add_mistake(random: Random, query: Query) -> None:
     """Changes one level of the query and sets `error`, unless no mistake applies to that level."""
     level = random.choice(query.levels)
     mistakes = list(name_mistakes(level))
-    if not level.join:
-        if not level.subquery:
-            mistakes += type_mistakes(random, level)
-            mistakes += function_mistakes(level)
-        # A function of a field without values has no result that could be wrong.
-        if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
-            mistakes += schedule_mistakes(level)
-        mistakes += division_mistakes(level)
+    if not level.join and not level.subquery:
+        mistakes += type_mistakes(random, level)
+        mistakes += function_mistakes(level)
     if level.transformation or (level.derived and not level.aggregated):
         mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
     if not mistakes:
@@ -117,8 +78,6 @@ def add_mistake(random: Random, query: Query) -> None:
             level.columns["mistake"] = mistake
         case "WHERE":
             level.where = [mistake]
-        case "inner WHERE":
-            level.levels[-1].where.append(mistake)
         case "HAVING":
             level.having = mistake
         case "ORDER BY":

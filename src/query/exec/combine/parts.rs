@@ -182,7 +182,7 @@ impl PartReader<'_> {
         let mut results = self.read_results(&mut input.source, &[kind, kind]).await?;
         let mut points = results.remove(0);
         points.aux.push(results.remove(0).values);
-        if points.times.is_empty() && previous.is_some() {
+        if points.times.is_empty() && previous.is_some() && !hold.is_forecast {
             points.push(self.plan.windows.start_of(self.plan.windows.start), None);
         }
         let points = self.reverse_if_descending(self.fill(points, Fill::Null).await?).await?;
