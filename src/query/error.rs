@@ -3,6 +3,7 @@
 use std::fmt;
 
 use tidemark_engine::Error as EngineError;
+use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::truncate_for_error;
 use tidemark_meta::MetaError;
 
@@ -61,6 +62,14 @@ impl QueryError {
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Statement(text) if text.contains(" not found"))
     }
+}
+
+/// Returns the reason for dropping a point of INTO that would overwrite another of its points.
+pub(crate) fn collision(time: i64) -> String {
+    format!(
+        "two points at {} would get the same tags; add * to GROUP BY, or combine them with a function",
+        rfc3339(time)
+    )
 }
 
 impl fmt::Display for QueryError {

@@ -1,8 +1,8 @@
 //! Collects the points of any series and measurements into batches, because each write waits for the disk.
 
 use tidemark_engine::account::Charge;
+use tidemark_engine::model::Column;
 
-use super::{PointRows, PointWriter};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
@@ -12,6 +12,34 @@ const BATCH_BYTES_MAX: u64 = 4 << 20;
 
 /// Set aside before the first write, because later series may have more rows.
 const ROWS_BYTES: u64 = 256 << 10;
+
+/// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
+#[derive(Debug)]
+pub struct PointRows<'a> {
+    pub measurement: &'a [u8],
+    pub tags: &'a [(Vec<u8>, Vec<u8>)],
+    pub times: &'a [i64],
+    /// The field name of each column.
+    pub fields: &'a [Vec<u8>],
+    pub columns: &'a [Column],
+}
+
+impl PointRows<'_> {
+    /// Rows in which every column is null are not written.
+    pub(super) fn point_count(&self) -> u64 {
+        (0..self.times.len()).filter(|row| self.columns.iter().any(|it| it.is_present(*row))).count() as u64
+    }
+}
+
+/// The destination of `SELECT … INTO`.
+pub trait PointWriter {
+    /// Adds rows to the batch, and returns the memory that the batch holds, in bytes.
+    async fn add(&mut self, rows: PointRows<'_>) -> u64;
+
+    /// Makes the batch durable, and empties it even on failure. Fails with [`QueryError::PartialWrite`] if
+    /// only some points were refused.
+    async fn write(&mut self, target: &PolicyName) -> Result<()>;
+}
 
 /// Returns the size at which a batch is written. Like a scan's buffers, a batch only saves time.
 fn batch_bytes(charge: &Charge) -> u64 {

@@ -9,11 +9,11 @@ use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use tidemark_influxql::display::rfc3339;
 
-use super::PointRows;
+use super::batches::PointRows;
 use crate::bind::catalog::Catalog;
 use crate::compile::compile;
 use crate::context::{QueryContext, Reservation};
-use crate::error::Result;
+use crate::error::{Result, collision};
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
 use crate::select::StatementContext;
@@ -60,14 +60,6 @@ fn namesakes(plan: &Plan) -> Vec<(usize, usize)> {
         earlier.push(at);
     }
     pairs
-}
-
-/// Returns the reason for dropping a point that would overwrite another one of the same statement.
-pub(crate) fn collision(time: i64) -> String {
-    format!(
-        "two points at {} would get the same tags; add * to GROUP BY, or combine them with a function",
-        rfc3339(time)
-    )
 }
 
 /// Drops the points whose values would not get their own place in storage.

@@ -17,11 +17,11 @@ use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{Annotations, StatementContext, prepare};
+use super::source::DataSource;
 use super::source::resolve_policy;
-use super::source::{DataSource, PolicyName};
 use batches::Batches;
+pub use batches::{PointRows, PointWriter};
 use copies::CopyCheck;
-pub(crate) use copies::collision;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
@@ -30,34 +30,6 @@ const WRITE_COPIES: u64 = 4;
 
 /// Estimated cost of adding a series to a batch, in nanoseconds.
 const SERIES_NS: u64 = 500;
-
-/// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
-#[derive(Debug)]
-pub struct PointRows<'a> {
-    pub measurement: &'a [u8],
-    pub tags: &'a [(Vec<u8>, Vec<u8>)],
-    pub times: &'a [i64],
-    /// The field name of each column.
-    pub fields: &'a [Vec<u8>],
-    pub columns: &'a [Column],
-}
-
-impl PointRows<'_> {
-    /// Rows in which every column is null are not written.
-    fn point_count(&self) -> u64 {
-        (0..self.times.len()).filter(|row| self.columns.iter().any(|it| it.is_present(*row))).count() as u64
-    }
-}
-
-/// The destination of `SELECT … INTO`.
-pub trait PointWriter {
-    /// Adds rows to the batch, and returns the memory that the batch holds, in bytes.
-    async fn add(&mut self, rows: PointRows<'_>) -> u64;
-
-    /// Makes the batch durable, and empties it even on failure. Fails with [`QueryError::PartialWrite`] if
-    /// only some points were refused.
-    async fn write(&mut self, target: &PolicyName) -> Result<()>;
-}
 
 /// Splits `0..rows` into runs with equal tag values. Without tags there is a single run.
 fn equal_tag_runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
@@ -199,6 +171,7 @@ mod tests {
     use super::*;
     use crate::conformance_tests::{parse_and_resolve, write};
     use crate::result::CollectingSink;
+    use crate::source::PolicyName;
     use crate::source::memory::MemorySource;
     use crate::{Limits, QueryContext};
 

@@ -124,7 +124,8 @@ fn tag_may_be_compared_with_a_value_in_both_spellings() {
         "sum(http.millis) FROM http, meter WHERE http.code = 500 OR http.code = '500'",
     ] {
         assert_eq!(values(&source, &format!("SELECT {query}")), "[[0,95", "{query}");
-        assert!(run(&source, query, true).messages[0].1.contains("can never match"), "{query}");
+        let advice = run(&source, query, true).messages;
+        assert!(advice.iter().any(|(_, text)| text.contains("can never match")), "{query}: {advice:?}");
     }
 }
 

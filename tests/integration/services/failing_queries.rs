@@ -11,7 +11,8 @@ const KIND: &str = "continuous_query_failing";
 fn node_with_conflict(configuration: &str, interval: &str) -> Node {
     let node = Node::start(configuration);
     let client = node.client();
-    client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY long ON db DURATION INF REPLICATION 1 SHARD DURATION 9000w");
+    client.query("", "CREATE DATABASE db");
+    client.query("", "CREATE RETENTION POLICY long ON db DURATION INF REPLICATION 1 SHARD DURATION 9000w");
     assert_eq!(client.write("db=db&rp=long", "a sum=true 0").status, 204);
     create_query(
         &client,

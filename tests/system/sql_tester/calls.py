@@ -16,6 +16,9 @@ def counter_functions(query: Query) -> list[str]:
     """Returns the counter functions that a query accepts."""
     if query.parts or query.transformation or query.computed:
         return []
+    # The rows of date part groups share timestamps, so their order is unspecified.
+    if any(inner.parts for inner in query.levels[1:]):
+        return []
     for inner in query.levels[1:]:
         if inner.calls:
             break

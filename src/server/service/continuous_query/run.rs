@@ -50,7 +50,7 @@ impl Service {
             progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.pass.begin_run();
-        let (mut failed_ranges, mut has_succeeded) = (0, false);
+        let (mut failed_ranges, mut has_succeeded, mut has_dropped) = (0, false, false);
         let runtime = self.cores.runtime().clone();
         let deadline =
             (!progress.missed_ranges().is_empty()).then(|| runtime.monotonic_ns() + CATCH_UP_RUN_NS);
@@ -80,7 +80,7 @@ impl Service {
                 }
                 // The other points are stored, so a backlog goes on at full speed. Retries are throttled.
                 Err(error @ QueryError::PartialWrite { .. }) if progress.is_first_attempt(step) => {
-                    has_succeeded = true;
+                    (has_succeeded, has_dropped) = (true, true);
                     progress.record_partial_write(step);
                     self.record_failure(&job.key, &job.database, error.to_string());
                 }
@@ -104,8 +104,8 @@ impl Service {
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.end_run(failed_ranges > 0 && !has_succeeded);
-            let ends_with_failures = progress.pass.has_failed_windows() && !progress.pass.has_backlog();
-            progress.record_attempt(failed_ranges > 0 || ends_with_failures, runtime.monotonic_ns());
+            let has_failed = failed_ranges > 0 || has_dropped && !progress.pass.has_backlog();
+            progress.record_attempt(has_failed, runtime.monotonic_ns());
         }
     }
 
