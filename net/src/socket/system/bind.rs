@@ -5,7 +5,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -65,7 +65,6 @@ pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<Own
     }
     socket.bind(&SockAddr::from(address))?;
     let socket = OwnedFd::from(socket);
-    crate::socket::udp::enable_drop_counting(socket.as_fd())?;
     Ok(socket)
 }
 
