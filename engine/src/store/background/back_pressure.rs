@@ -70,13 +70,14 @@ mod tests {
         let write = ShardWrite { shard: ShardId(1), group, batch: builder.finish(1, 1) };
         let (disk, mut options) = (SimDisk::new(1), StoreOptions::new(0, 64 << 20));
         options.pools.index_bytes = 64 << 10;
-        let (store, _) = block_on(Store::open(disk.clone(), options)).unwrap();
+        let (store, _) = block_on(Store::open(disk.clone(), options)).expect("failed to open the store");
         block_on(or(store.commit_loop(), async {
             for unknown in store.unknown_fields(group, &write.batch) {
-                store.cache_field_types(group, &store.register_fields(group, unknown).await.unwrap());
+                let types = store.register_fields(group, unknown).await.expect("failed to add the field");
+                store.cache_field_types(group, &types);
             }
             assert_eq!(store.back_pressure(), None);
-            store.write(vec![write], 0).await.unwrap();
+            store.write(vec![write], 0).await.expect("failed to write");
             assert!(store.is_index_full() && store.back_pressure().is_some());
             test(&store, &disk).await;
         }));
