@@ -245,6 +245,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: tidemark_listener_losses_total{job="tidemark",instance="good",core="0"}
+        values: 1x58 0x31
+      - series: tidemark_listener_losses_total{job="tidemark",instance="bad",core="0"}
+        values: 1x90
+      - series: process_cpu_seconds_total{job="tidemark",instance="good"}
+        values: 0+1x58 0+1x31
+      - series: process_cpu_seconds_total{job="tidemark",instance="bad"}
+        values: 0+1x58 0+1x31
+    alert_rule_test:
+      - alertname: TidemarkListenerLostInput
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A listener has lost input. See SHOW STATS and the log.
+
+  - interval: 1m
+    input_series:
       - series: tidemark_subscription_points_dropped_total{job="tidemark",instance="good",core="0"}
         values: 0x9 5x80
       - series: tidemark_subscription_points_dropped_total{job="tidemark",instance="bad",core="0"}

@@ -105,7 +105,10 @@ groups:
           summary: A listener keeps dropping input. See SHOW REJECTS and the log.
 
       - alert: TidemarkListenerLostInput
-        expr: sum without (core) (increase(tidemark_listener_losses_total[15m])) > 0
+        # A loss during a start can leave the counter at the value that it had before the restart.
+        expr: >-
+          sum without (core) (increase(tidemark_listener_losses_total[15m])) > 0
+          or (sum without (core) (tidemark_listener_losses_total) > 0 and resets(process_cpu_seconds_total[15m]) > 0)
         labels: {severity: ticket}
         annotations:
           summary: A listener has lost input. See SHOW STATS and the log.
