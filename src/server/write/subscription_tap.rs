@@ -24,23 +24,38 @@ pub struct Lines {
 
 /// The unsent lines of one consumer, including those that it is sending. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Backlog(Rc<Cell<(u64, u64)>>);
+pub struct Backlog(Rc<Totals>);
+
+#[derive(Default)]
+struct Totals {
+    writes: Cell<u64>,
+    bytes: Cell<u64>,
+    points: Cell<u64>,
+}
 
 impl Backlog {
+    pub(crate) fn writes(&self) -> u64 {
+        self.0.writes.get()
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.get().0
+        self.0.bytes.get()
     }
 
     pub(crate) fn points(&self) -> u64 {
-        self.0.get().1
+        self.0.points.get()
     }
 
     fn add(&self, lines: &Lines) {
-        self.0.set((self.bytes() + lines.bytes.len() as u64, self.points() + lines.points));
+        self.0.writes.set(self.writes() + 1);
+        self.0.bytes.set(self.bytes() + lines.bytes.len() as u64);
+        self.0.points.set(self.points() + lines.points);
     }
 
     pub(crate) fn remove(&self, lines: &Lines) {
-        self.0.set((self.bytes() - lines.bytes.len() as u64, self.points() - lines.points));
+        self.0.writes.set(self.writes() - 1);
+        self.0.bytes.set(self.bytes() - lines.bytes.len() as u64);
+        self.0.points.set(self.points() - lines.points);
     }
 }
 
@@ -49,8 +64,9 @@ impl Backlog {
 pub struct SubscriberQueue {
     pub policy: RetentionPolicyId,
     pub sender: flume::Sender<Lines>,
-    /// Limited by `bytes_max`.
+    /// Limited by `writes_max` and `bytes_max`.
     pub backlog: Backlog,
+    pub writes_max: u64,
     pub bytes_max: u64,
     /// Called with the number of points that did not fit.
     pub on_overflow: Rc<dyn Fn(u64)>,
@@ -90,7 +106,8 @@ impl SubscriberQueues {
             }
             let bytes = tap.backlog.bytes() + lines.bytes.len() as u64;
             let backlog = tap.backlog.bytes().saturating_sub(earlier_bytes);
-            let has_room = self.share_bytes.get().is_none_or(|share| backlog < share);
+            let has_room = tap.backlog.writes() < tap.writes_max
+                && self.share_bytes.get().is_none_or(|share| backlog < share);
             if has_room && bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
                 tap.backlog.add(lines);
             } else {
@@ -203,13 +220,14 @@ mod tests {
 
     #[test]
     fn slow_consumer_loses_whole_bodies() {
-        let (sender, receiver) = flume::bounded(1);
+        let (sender, receiver) = flume::unbounded();
         let dropped = Rc::new(Cell::new(0));
         let counter = Rc::clone(&dropped);
         let tap = SubscriberQueue {
             policy: RetentionPolicyId(1),
             sender,
             backlog: Backlog::default(),
+            writes_max: 2,
             bytes_max: 100,
             on_overflow: Rc::new(move |points| counter.set(counter.get() + points)),
         };
@@ -222,9 +240,11 @@ mod tests {
         taps.publish(RetentionPolicyId(2), &lines(10), 0);
         taps.publish(tap.policy, &lines(10), 0);
         taps.publish(tap.policy, &lines(10), 0);
-        assert_eq!((dropped.get(), tap.backlog.bytes(), receiver.len()), (6, 10, 1));
+        taps.publish(tap.policy, &lines(10), 0);
+        assert_eq!((dropped.get(), tap.backlog.bytes(), receiver.len()), (6, 20, 2));
         // A body counts until it has been sent.
-        assert!(receiver.try_recv().is_ok());
+        assert_eq!(receiver.try_iter().count(), 2);
+        tap.backlog.remove(&lines(10));
         taps.set_share(10);
         taps.publish(tap.policy, &lines(10), 0);
         assert_eq!(dropped.get(), 9);

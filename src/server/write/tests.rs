@@ -409,6 +409,7 @@ fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::
         policy: POLICY,
         sender,
         backlog: Default::default(),
+        writes_max: u64::MAX,
         bytes_max: 1 << 20,
         on_overflow: std::rc::Rc::new(|_| {}),
     }]);

@@ -46,11 +46,9 @@ pub(crate) struct Destination {
 /// Why a write was not delivered.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The destination is down or overloaded, and will accept the write later.
+    /// The cause may not last. That includes most statuses: InfluxDB responds with 500 to a timeout, and a
+    /// proxy with 404 while it has no backend.
     Unavailable(String),
-    /// The cause may or may not last. InfluxDB responds with 500 both to a timeout and to an unknown policy,
-    /// and a proxy with 404 while it has no backend.
-    Unclear(String),
     /// A retry would fail too. The destination has the other points of the write.
     Refused { points: u64, error: String },
 }
@@ -63,13 +61,12 @@ impl Failure {
             400 | 413 | 422 => {
                 Self::Refused { points: dropped_count(body).map_or(points, |it| it.min(points)), error }
             }
-            408 | 429 | 502..=504 => Self::Unavailable(error),
-            _ => Self::Unclear(error),
+            _ => Self::Unavailable(error),
         }
     }
 
     pub(crate) fn message(&self) -> &str {
-        let (Self::Unavailable(error) | Self::Unclear(error) | Self::Refused { error, .. }) = self;
+        let (Self::Unavailable(error) | Self::Refused { error, .. }) = self;
         error
     }
 }

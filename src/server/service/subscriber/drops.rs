@@ -1,6 +1,6 @@
 //! Counts, logs and reports the points that subscriptions drop. No point is dropped in any other way.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::cores::service_problems::ServiceProblem;
 const LISTED_MINUTES: u64 = 15;
 
 /// The shortest time between the log lines of one queue.
-const LOG_INTERVAL_NS: u64 = 60_000_000_000;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The problem that the queues of a core share.
 #[derive(Default)]
@@ -52,34 +52,47 @@ pub(super) struct Drops {
     points: Cell<u64>,
     /// The value of `points` in the last log line.
     logged_points: Cell<u64>,
-    next_log_ns: Cell<u64>,
+    /// Why the latest points were dropped.
+    cause: RefCell<String>,
+    /// Set while a task logs further drops at intervals.
+    is_logging: Cell<bool>,
 }
 
 impl Drops {
     pub(super) fn new(cores: Cores, subscription: String, problem: Rc<DropProblem>) -> Self {
-        let (points, logged_points, next_log_ns) = Default::default();
-        Self { cores, subscription, problem, points, logged_points, next_log_ns }
+        let (points, logged_points, cause, is_logging) = Default::default();
+        Self { cores, subscription, problem, points, logged_points, cause, is_logging }
     }
 
     pub(super) fn points(&self) -> u64 {
         self.points.get()
     }
 
-    pub(super) fn record(&self, points: u64, cause: &str) {
+    pub(super) fn record(self: &Rc<Self>, points: u64, cause: &str) {
         add(&self.points, points);
         add(&self.cores.counters().subscription_points_dropped, points);
+        cause.clone_into(&mut self.cause.borrow_mut());
         self.problem.raise(&self.cores);
-        if self.cores.runtime().monotonic_ns() >= self.next_log_ns.get() {
-            self.log(cause);
+        if self.is_logging.replace(true) {
+            return;
         }
+        self.log();
+        let this = Rc::clone(self);
+        self.cores.runtime().spawn(Priority::Background, async move {
+            while this.is_logging.get() {
+                this.cores.runtime().sleep(LOG_INTERVAL).await;
+                this.is_logging.set(this.points.get() > this.logged_points.get());
+                this.log();
+            }
+        });
     }
 
-    /// Logs the points that were dropped since the last line, if any. `cause` is that of the latest ones.
-    pub(super) fn log(&self, cause: &str) {
+    /// Logs the points that were dropped since the last line, if any.
+    pub(super) fn log(&self) {
         let points = self.points.get() - self.logged_points.replace(self.points.get());
         if points > 0 {
-            self.next_log_ns.set(self.cores.runtime().monotonic_ns() + LOG_INTERVAL_NS);
-            tracing::warn!(name = self.subscription, points, cause, "a subscription dropped points");
+            let cause = self.cause.borrow();
+            tracing::warn!(name = self.subscription, points, cause = *cause, "a subscription dropped points");
         }
     }
 }

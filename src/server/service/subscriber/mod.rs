@@ -3,11 +3,12 @@
 //! Each core has one subscriber service for the writes that it receives. An ALL subscription has a queue per
 //! destination, so that a slow destination does not delay the others. An ANY subscription has one queue,
 //! whose entries go to the destinations in turn, with failover. Queues are bounded by request count and by
-//! bytes. Writes never wait for a subscriber. [`sender`] empties a queue, and [`drops`] accounts for every
-//! point that is not delivered.
+//! bytes. Writes never wait for a subscriber. [`sender`] empties a queue, [`schedule`] decides on retries and
+//! order, and [`drops`] accounts for every point that is not delivered.
 
 mod destination;
 mod drops;
+mod schedule;
 mod sender;
 
 use std::cell::{Cell, RefCell};
@@ -42,6 +43,13 @@ pub(crate) struct Settings {
     pub queued_bytes_max: u64,
     pub connector: Rc<dyn Connector>,
     pub tls: Option<Arc<rustls::ClientConfig>>,
+}
+
+impl Settings {
+    /// Returns the limit on a queue's unsent writes, including those that it is sending.
+    fn writes_max(&self) -> u64 {
+        (self.queue_capacity.max(1) + self.concurrency.max(1)) as u64
+    }
 }
 
 /// Identifies a queue: a whole ANY subscription, or one destination of an ALL subscription.
@@ -121,14 +129,11 @@ impl Subscriber {
             tracing::warn!(name, error, "failed to start subscription");
             self.create_failures.set(self.create_failures.get() + 1);
         }
-        let (entrance, exit) = flume::bounded(self.settings.queue_capacity.max(1));
-        let drops = Drops::new(cores.clone(), name.clone(), Rc::clone(&self.problem));
+        let (entrance, exit) = flume::unbounded();
+        let drops = Rc::new(Drops::new(cores.clone(), name.clone(), Rc::clone(&self.problem)));
         let sender =
             Rc::new(Sender::new(cores.clone(), self.settings.clone(), name.clone(), targets, exit, drops));
-        for _ in 0..self.settings.concurrency.max(1) {
-            let sender = Rc::clone(&sender);
-            cores.runtime().spawn(Priority::Background, async move { sender.run().await });
-        }
+        cores.runtime().spawn(Priority::Background, Rc::clone(&sender).run());
         let mut senders = self.senders.borrow_mut();
         senders.retain(|sender| sender.strong_count() > 0);
         senders.push(Rc::downgrade(&sender));
@@ -137,6 +142,7 @@ impl Subscriber {
             policy: subscription.policy,
             sender: entrance,
             backlog: sender.backlog.clone(),
+            writes_max: self.settings.writes_max(),
             bytes_max: QUEUE_BYTES_MAX,
             on_overflow: Rc::new(move |points| overflowing.record_overflow(points)),
         };
@@ -161,12 +167,12 @@ impl Subscriber {
 
     /// Logs the points that are lost when the process exits.
     pub(crate) fn report_unsent(&self) {
-        const CAUSE: &str = "the server is shutting down";
         for sender in self.senders() {
+            sender.drops.log();
             if sender.backlog.points() > 0 {
-                sender.drops.record(sender.backlog.points(), CAUSE);
+                sender.drops.record(sender.backlog.points(), "the server is shutting down");
+                sender.drops.log();
             }
-            sender.drops.log(CAUSE);
         }
     }
 

@@ -1,32 +1,24 @@
-//! Sends the writes of one queue, and retries those that fail.
-//!
-//! Several tasks send concurrently while all is well. A write that was in the queue during a failure is sent
-//! only after all earlier ones have left it, and before any later one. A backlog therefore arrives in order,
-//! and a destination that is down gets one request at a time. Points matter more than their order: if new
-//! writes come faster than that and threaten to fill the queue, all tasks send again.
+//! Sends the writes of one queue to its destinations, at the times that its [`Schedule`] chooses.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::future::pending;
+use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::or;
 use tidemark_engine::task::Signal;
+use tidemark_runtime::Priority;
 
 use super::destination::{Connection, Destination, Failure};
 use super::drops::Drops;
+use super::schedule::{Entry, Schedule, Stage};
 use super::{Settings, without_credentials};
 use crate::cores::Cores;
 use crate::cores::counters::add;
 use crate::write::subscription_tap::{Backlog, Lines};
 
-/// The delay before a retry doubles within these bounds.
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
-
-/// A write is dropped after this many rounds with a [`Failure::Unclear`], which take about 25 seconds.
-const UNCLEAR_ROUNDS_MAX: u32 = 10;
-
 /// A failed destination is avoided for this many times the duration of the attempt. One that does not respond
-/// then costs a task of an ANY subscription a tenth of its time.
+/// then costs an ANY subscription a tenth of one connection's time.
 const AVOIDANCE_FACTOR: u64 = 10;
 
 /// The latest names of a queue's database and retention policy. Queued points are sent with them, even after
@@ -57,44 +49,6 @@ impl Target {
     }
 }
 
-/// Decides which writes may be sent. They are numbered in the order in which they were queued.
-#[derive(Default)]
-struct Turns {
-    next: Cell<u64>,
-    /// The writes that the tasks hold.
-    held: RefCell<BTreeSet<u64>>,
-    /// The writes below this number were queued during a failure.
-    ordered_until: Cell<u64>,
-    finished: Signal,
-}
-
-impl Turns {
-    fn begin(&self) -> u64 {
-        let number = self.next.replace(self.next.get() + 1);
-        self.held.borrow_mut().insert(number);
-        number
-    }
-
-    async fn wait(&self, number: u64) {
-        let allows = |oldest: &u64| *oldest == number || *oldest >= self.ordered_until.get();
-        self.finished.until(|| self.held.borrow().first().is_none_or(allows)).await;
-    }
-
-    /// Orders the writes that the tasks hold, and the `queued` ones that follow them.
-    fn order_backlog(&self, queued: usize) {
-        self.ordered_until.set(self.next.get() + queued as u64);
-    }
-
-    fn end_order(&self) {
-        self.ordered_until.set(0);
-    }
-
-    fn finish(&self, number: u64) {
-        self.held.borrow_mut().remove(&number);
-        self.finished.raise();
-    }
-}
-
 /// The state that the tasks of one queue share.
 pub(super) struct Sender {
     cores: Cores,
@@ -102,20 +56,18 @@ pub(super) struct Sender {
     name: String,
     pub source: RefCell<SourceName>,
     pub targets: Vec<Target>,
+    /// New writes. It is disconnected once the subscription has been dropped.
     queue: flume::Receiver<Lines>,
     pub backlog: Backlog,
     /// The queue's current share of the memory.
     pub bytes_max: Cell<u64>,
-    pub drops: Drops,
-    turns: Turns,
-    /// The [`fill`](Self::fill) at which the order of a backlog is given up.
-    ordered_fill_max: Cell<f64>,
+    pub drops: Rc<Drops>,
+    schedule: RefCell<Schedule<Lines>>,
+    attempt_ended: Signal,
+    /// Sets with a connection to each target, which no attempt is using.
+    idle_connections: RefCell<Vec<Vec<Option<Connection>>>>,
     /// The next target in round-robin order.
     next_target: Cell<usize>,
-    /// The number of writes that did not fit in the queue.
-    overflows: Cell<u64>,
-    /// Whether all targets failed in the last round.
-    is_failing: Cell<bool>,
 }
 
 impl Sender {
@@ -125,11 +77,11 @@ impl Sender {
         name: String,
         targets: Vec<Target>,
         queue: flume::Receiver<Lines>,
-        drops: Drops,
+        drops: Rc<Drops>,
     ) -> Self {
-        let (source, backlog, turns, next_target, overflows, is_failing) = Default::default();
-        let (bytes_max, ordered_fill_max) = Default::default();
+        let (source, backlog, bytes_max, attempt_ended, idle_connections, next_target) = Default::default();
         Self {
+            schedule: RefCell::new(Schedule::new(settings.concurrency)),
             cores,
             settings,
             name,
@@ -138,102 +90,111 @@ impl Sender {
             queue,
             backlog,
             bytes_max,
-            ordered_fill_max,
             drops,
-            turns,
+            attempt_ended,
+            idle_connections,
             next_target,
-            overflows,
-            is_failing,
         }
     }
 
     pub(super) fn record_overflow(&self, points: u64) {
-        add(&self.overflows, 1);
+        self.schedule.borrow_mut().record_overflow();
         self.drops.record(points, "its queue is full");
     }
 
     /// Returns whether there are unsent points, and a destination that is accepting them.
     pub(super) fn is_delivering(&self) -> bool {
-        self.backlog.points() > 0 && !self.is_failing.get()
+        self.backlog.points() > 0 && !self.schedule.borrow().is_down()
     }
 
     /// Returns whether there are unsent points that no destination accepts.
     pub(super) fn is_retrying(&self) -> bool {
-        self.backlog.points() > 0 && self.is_failing.get()
+        self.backlog.points() > 0 && self.schedule.borrow().is_down()
     }
 
-    /// Runs until the subscription has been dropped and its queue is empty.
-    pub(super) async fn run(&self) {
-        let mut connections: Vec<Option<Connection>> = self.targets.iter().map(|_| None).collect();
-        while let Ok(lines) = self.queue.recv_async().await {
-            let number = self.turns.begin();
-            if let Err((points, cause)) = self.deliver(number, &lines, &mut connections).await {
-                self.drops.record(points, &cause);
+    /// Starts a task for each attempt, until the subscription has been dropped and its queue is empty.
+    pub(super) async fn run(self: Rc<Self>) {
+        let runtime = self.cores.runtime();
+        while !self.queue.is_disconnected() || self.backlog.writes() > 0 {
+            let (seen, now_ns) = (self.attempt_ended.count(), runtime.monotonic_ns());
+            self.queue.try_iter().for_each(|lines| self.schedule.borrow_mut().push(lines));
+            if self.queue.is_disconnected() && self.schedule.borrow().is_down() {
+                self.abandon();
             }
-            self.backlog.remove(&lines);
-            self.turns.finish(number);
-        }
-        if self.backlog.points() == 0 {
-            self.drops.log("the subscription was dropped");
-        }
-    }
-
-    /// Sends a write until it is accepted. The error has the number of points to drop, and the cause.
-    async fn deliver(
-        &self,
-        number: u64,
-        lines: &Lines,
-        connections: &mut [Option<Connection>],
-    ) -> Result<(), (u64, String)> {
-        let (mut backoff, mut unclear_rounds, mut overflows_before) = (BACKOFF_MIN, 0, None);
-        loop {
-            self.turns.wait(number).await;
-            if self.queue.is_disconnected() && self.is_failing.get() {
-                return Err((lines.points, "the subscription was dropped".to_owned()));
+            let entries = Vec::from_iter(std::iter::from_fn(|| self.schedule.borrow_mut().start(now_ns)));
+            for entry in entries {
+                runtime.spawn(Priority::Background, Rc::clone(&self).attempt(entry));
             }
-            let result = self.send_to_any(lines, connections).await;
-            self.record_round(matches!(result, Err(Failure::Unavailable(_) | Failure::Unclear(_))));
-            let error = match result {
-                Ok(()) => return Ok(()),
-                Err(Failure::Refused { points, error }) => return Err((points, error)),
-                Err(Failure::Unavailable(error)) => error,
-                Err(Failure::Unclear(error)) => {
-                    unclear_rounds += 1;
-                    error
+            let next_start_ns = self.schedule.borrow().next_start_ns(now_ns);
+            let retry_is_due = async {
+                match next_start_ns {
+                    Some(ns) => runtime.sleep(Duration::from_nanos(ns - now_ns)).await,
+                    None => pending().await,
                 }
             };
-            // The write itself may be the cause, such as one that is too large for a proxy.
-            let has_overflowed = *overflows_before.get_or_insert(self.overflows.get()) < self.overflows.get();
-            if has_overflowed || unclear_rounds == UNCLEAR_ROUNDS_MAX {
-                return Err((lines.points, error));
+            or(self.receive(), or(self.attempt_ended.wait_after(seen), retry_is_due)).await;
+        }
+        self.drops.log();
+    }
+
+    /// Waits for a new write, or until the subscription is dropped. Safe to cancel.
+    async fn receive(&self) {
+        if self.queue.is_disconnected() && self.backlog.writes() > 0 {
+            return pending().await;
+        }
+        if let Ok(lines) = self.queue.recv_async().await {
+            self.schedule.borrow_mut().push(lines);
+        }
+    }
+
+    async fn attempt(self: Rc<Self>, entry: Entry<Lines>) {
+        let idle = self.idle_connections.borrow_mut().pop();
+        let mut connections = idle.unwrap_or_else(|| self.targets.iter().map(|_| None).collect());
+        let mut stage = Stage::Connecting;
+        let result = self.send_to_any(&entry.write, &mut connections, &mut stage).await;
+        self.idle_connections.borrow_mut().push(connections);
+        match result {
+            Ok(()) => self.finish(entry),
+            Err(Failure::Refused { points, error }) => {
+                self.drops.record(points, &error);
+                self.finish(entry);
             }
-            self.cores.runtime().sleep(backoff).await;
-            backoff = BACKOFF_MAX.min(backoff * 2);
+            Err(Failure::Unavailable(error)) => {
+                let now_ns = self.cores.runtime().monotonic_ns();
+                let given_up = self.schedule.borrow_mut().fail(entry, stage, now_ns);
+                given_up.iter().for_each(|lines| self.discard(lines, &error));
+                if self.queue.is_disconnected() {
+                    self.abandon();
+                }
+            }
         }
+        self.attempt_ended.raise();
     }
 
-    /// Orders the backlog after a failure and at the recovery, until half of the remaining room is used.
-    fn record_round(&self, has_failed: bool) {
-        let fill = self.fill();
-        if self.is_failing.replace(has_failed) || has_failed {
-            self.turns.order_backlog(self.queue.len());
-            self.ordered_fill_max.set(fill.max(fill.midpoint(1.0)));
-        } else if fill >= self.ordered_fill_max.get() {
-            self.turns.end_order();
-        }
+    fn finish(&self, entry: Entry<Lines>) {
+        let of_writes = self.backlog.writes() as f64 / self.settings.writes_max() as f64;
+        let fill = of_writes.max(self.backlog.bytes() as f64 / self.bytes_max.get().max(1) as f64);
+        let lines = self.schedule.borrow_mut().finish(entry, fill);
+        self.backlog.remove(&lines);
     }
 
-    /// Returns how full the queue is, where 1 is its limit in writes or bytes.
-    fn fill(&self) -> f64 {
-        let of_writes = self.queue.len() as f64 / self.settings.queue_capacity.max(1) as f64;
-        of_writes.max(self.backlog.bytes() as f64 / self.bytes_max.get().max(1) as f64)
+    /// Gives up the waiting writes of a dropped subscription.
+    fn abandon(&self) {
+        let waiting = self.schedule.borrow_mut().take_waiting();
+        waiting.for_each(|lines| self.discard(&lines, "the subscription was dropped"));
     }
 
-    /// Tries the targets until one accepts or refuses the write.
+    fn discard(&self, lines: &Lines, cause: &str) {
+        self.drops.record(lines.points, cause);
+        self.backlog.remove(lines);
+    }
+
+    /// Tries the targets until one accepts or refuses the write. Sets `stage` to the furthest one.
     async fn send_to_any(
         &self,
         lines: &Lines,
         connections: &mut [Option<Connection>],
+        stage: &mut Stage,
     ) -> Result<(), Failure> {
         let mut failure = None;
         for (index, destination) in self.candidates() {
@@ -241,14 +202,13 @@ impl Sender {
             let result = self.send(destination, lines, &mut connections[index]).await;
             self.record_attempt(&self.targets[index], lines, &result, started_ns);
             let Err(error) = result else { return Ok(()) };
-            connections[index] = None;
+            if connections[index].take().is_some() {
+                *stage = Stage::Sending;
+            }
             if matches!(error, Failure::Refused { .. }) {
                 return Err(error);
             }
-            // A target that is unavailable may accept the write later.
-            if !matches!(failure, Some(Failure::Unavailable(_))) {
-                failure = Some(error);
-            }
+            failure = Some(error);
         }
         let invalid = || Failure::Refused { points: lines.points, error: "its URL is invalid".to_owned() };
         Err(failure.unwrap_or_else(invalid))
