@@ -7,7 +7,6 @@
 //! ```
 //! Neither format records its filters, so a shard without an archive counts as lost. The exception is another
 //! database than the only one of which a backup has archives, which shows that it was made with `-database`.
-//! A manifest shows `-retention` likewise, whereas a legacy backup may have lost the other archives.
 //! Tidemark's own manifests account for every selected shard.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +19,6 @@ use super::inventory::{
 };
 use super::source::{entries, modified_at, read_metadata_file};
 use super::version;
-use crate::repository::scope::Scope;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
 use crate::{Result, failed_to};
 
@@ -215,14 +213,15 @@ fn read_manifest(path: &Path) -> Result<Manifest> {
 fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
     let (mut manifests, mut metadata_paths, mut incomplete) = (Vec::new(), Vec::new(), BTreeMap::new());
-    // Tidemark's archives of whole shards, and the scope of each of influxd's backups.
-    let (mut empty_shards, mut whole, mut scopes) = (Vec::new(), BTreeSet::new(), Vec::new());
+    // Tidemark's archives of whole shards, and the database of each of influxd's backups (`None` is all).
+    let (mut empty_shards, mut whole, mut scopes) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for (name, path) in files {
         let Name::Manifest { time } = name else { continue };
         let manifest = read_manifest(path)?;
         let (files, is_own) = (manifest.files.unwrap_or_default(), manifest.empty_shards.is_some());
         if !is_own && !manifest.limited {
-            scopes.push(scope_of(&files));
+            let first = files.first().map(|file| file.database.clone());
+            scopes.insert(first.filter(|name| files.iter().all(|file| file.database == *name)));
         }
         for file in files {
             let archive = dir.join(&file.file_name);
@@ -327,7 +326,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
         _ if empty.contains(&shard.id) => Absence::Empty,
         true => Absence::NeverWritten,
-        false if scopes.iter().any(|scope| scope.has_policy(shard.database, shard.policy)) => {
+        false if scopes.iter().any(|scope| scope.as_ref().is_none_or(|name| name == shard.database)) => {
             Absence::Lost(manifest.with_extension(format!("s{}.tar.gz", shard.id)))
         }
         false => Absence::NotBackedUp,
@@ -343,15 +342,6 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         notes,
         is_backup: true,
     })
-}
-
-/// Returns the narrowest filter that selects all the `files` of a manifest.
-fn scope_of(files: &[ShardFile]) -> Scope {
-    let shared = |name: fn(&ShardFile) -> &String| {
-        files.first().map(name).filter(|first| files.iter().all(|file| name(file) == *first)).cloned()
-    };
-    let database = shared(|file| &file.database);
-    Scope { policy: database.as_ref().and(shared(|file| &file.policy)), database, ..Scope::ALL }
 }
 
 /// Returns a note if the shards of `database` are in one of the `newer` metadata files, which lack that name.

@@ -152,12 +152,12 @@ impl Inventory {
             let mut shards = Vec::new();
             for id in group.shards.iter().map(|shard| shard.id) {
                 let location = location(database, policy);
-                if let Some(FoundShard { origin, files }) = self.shards.remove(&(location.clone(), id)) {
+                if let Some(FoundShard { origin, mut files }) = self.shards.remove(&(location.clone(), id)) {
                     let count = files.archives.len() as u64;
                     if count > 0 && files.unpacked_bytes <= count * EMPTY_TAR_BYTES {
-                        left_out.push(format!(
-                            "{origin} has no data; either the shard was empty, or the backup was made with \
-                             -since, -start or -end, and its points are in another one"
+                        files.missing.push(format!(
+                            "{origin} has no data; the shard is empty, or the backup was made with -since, \
+                             -start or -end and needs the other backups in its directory"
                         ));
                     }
                     shards.push(ShardFiles { id, ..files });

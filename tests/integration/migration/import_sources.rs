@@ -13,11 +13,10 @@ use tidemark_engine::model::ColumnData;
 use tidemark_tools::tsm1::meta::{Database, InfluxMeta};
 
 use crate::backups::backup::tidemarkd;
-use crate::migration::import_schema_changes::import;
 use crate::migration::move_in::{WEEK, group, policy, write_tsm};
 use crate::oracle::random::env_number;
 use crate::support::Node;
-use crate::support::repository::{Process, Repository};
+use crate::support::repository::Process;
 use crate::tools::foreign_files::{ONE_CORE, path_str, read_tree, run_script};
 use crate::tools::reruns::{import_influxdb, wal_entry};
 
@@ -231,36 +230,10 @@ fn absent_and_unlisted_shards_fail_unless_they_are_ignored() {
     check(Format::Legacy, "rm d.autogen.*", "d.autogen.00001.00", 0);
     check(Format::Legacy, "cp d.autogen.00002.00 d.autogen.00003.00", "d.autogen.00003.00", 2);
     check(Format::Legacy, "cp meta.00 meta.01; mv d.autogen.00002.00 d.autogen.00002.01", "00002.00", 1);
+    check(Format::Legacy, "head -c 1024 /dev/zero >d.autogen.00002.00", "00002.00 has no data", 1);
     let unlist = r#"rm *.s2.tar.gz; sed -i 's/,{[^{]*s2.tar.gz[^}]*}//' *.manifest"#;
     check(Format::Portable, unlist, "s2.tar.gz does not exist", 1);
     check(Format::Portable, "cp *.s2.tar.gz 20250102T030405Z.s2.tar.gz", "20250102T030405Z.manifest", 1);
-}
-
-#[test]
-fn intact_archive_without_entries_is_an_empty_shard() {
-    let (node, backup) = (Node::start(ONE_CORE), Repository::new());
-    create_source(&backup.path, Format::Legacy, &metadata());
-    let archive = backup.path.join("d.autogen.00002.00");
-    for length in [0, 512] {
-        write_file(&archive, &vec![0; length]);
-        import(&backup, &node, "").fails_with("truncated");
-    }
-    write_file(&archive, &[0; 1024]);
-    import(&backup, &node, "").succeeds().prints("00002.00 has no data").prints("complete, except for");
-    import(&backup, &node, "-finish -verify").succeeds();
-    backup.restore(&node, "").succeeds();
-    assert_eq!(values(&node, "d"), "[[1,10],[3,31]]");
-}
-
-#[test]
-fn manifest_of_one_retention_policy_leaves_out_the_others() {
-    let (node, backup, mut metadata) = (Node::start(ONE_CORE), Repository::new(), metadata());
-    metadata.databases[0].policies.push(policy("other", 0, vec![group(3, 0)]));
-    create_source(&backup.path, Format::Portable, &metadata);
-    import(&backup, &node, "").succeeds().prints("left out: d.other: 1 shards");
-    assert_eq!(values(&node, "d"), ALL_VALUES);
-    create_source(&backup.path, Format::Legacy, &metadata);
-    import(&backup, &node, "").fails_with("d.other.00003.00 does not exist");
 }
 
 #[test]
