@@ -141,7 +141,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub replace: bool,
     /// `create` or `skip` the subscriptions. Without this flag, they are created only in the cluster that was
-    /// backed up. Elsewhere the plan lists them as left out.
+    /// backed up. Elsewhere they are printed, and the exit code is 1.
     #[arg(long, value_name = "CHOICE")]
     pub subscriptions: Option<SubscriptionChoice>,
     /// Skip the shard groups that their retention policy would delete at once, instead of failing.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use tidemark_cli::errln;
 use tidemark_cli::server::{RestoreArgs, SubscriptionChoice};
 
 use crate::common::admin_client::AdminClient;
@@ -14,17 +13,17 @@ use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 use crate::{Result, failed_to};
 
-/// Prints a note if nothing names a target.
+/// Fails if nothing names a target.
 pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
     if !args.host.is_empty() || (args.portable || args.online) && args.config.is_none() {
         return Target::running(&args.host, &args.login);
     }
     let target = Target::stopped(args.config.as_ref())?;
     if target.is_unnamed() {
-        errln!(
-            "note: without -host or -config, the target is {target}; for a running server, add -host \
-             {DEFAULT_HOST}"
-        );
+        return Err(format!(
+            "no target: add -host {DEFAULT_HOST} for a running server, or -config FILE for a stopped one; to \
+             restore into {target}, create that directory first"
+        ));
     }
     Ok(target)
 }

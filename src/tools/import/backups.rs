@@ -279,7 +279,6 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
                     metadata.users = found.map(|(_, metadata)| metadata.users).unwrap_or_default();
                     notes.push(format!("users and grants are from {}", manifests[older].1.display()));
                 }
-                Err(error) if database.is_some() => notes.push(format!("no grants are restored: {error}")),
                 Err(error) => missing_elsewhere(&mut shards).push(format!("no users or grants: {error}")),
             }
         }

@@ -1,8 +1,5 @@
 //! Chooses the cluster whose snapshots a command reads. It is the one that the command line names, or else
-//! the target's if that has any snapshot in the repository, or else the newest with the requested data.
-//!
-//! A cluster stands in for another only if one has replaced the other, as after a rebuild. Clusters that were
-//! backed up side by side have unrelated data, and the order of their jobs must not choose between them.
+//! the target's if that has any snapshot in the repository, or else the only one with the requested data.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -81,7 +78,7 @@ impl<'a> Index<'a> {
         let (own, others): (Vec<_>, Vec<_>) =
             self.clusters.iter().partition(|it| self.is_chosen || is_own(it.0));
         let mut own_result = None;
-        for cluster in &own {
+        for cluster in own {
             match search(cluster)? {
                 Found::Points(request, snapshots) => return Ok((request, snapshots)),
                 found => own_result = own_result.or(Some(found)),
@@ -95,17 +92,14 @@ impl<'a> Index<'a> {
             Err(format!("{reason} {}; choose with {}", request.describe(), flags.join(" or ")))
         };
         let found = match own_result {
-            Some(own) if Some(own.rank()) >= best => own,
-            _ => {
-                let newest = results[0].0.0;
-                if !own.iter().all(|it| self.precedes(newest, it.0)) {
-                    return refuse("only the snapshots of other clusters have");
-                }
-                if best > Some(0) && !results[1..].iter().all(|(it, _)| self.precedes(it.0, newest)) {
-                    return refuse("the snapshots of several clusters have");
-                }
-                results.swap_remove(0).1
+            Some(own) if Some(own.rank()) < best => {
+                return refuse("only the snapshots of other clusters have");
             }
+            Some(own) => own,
+            None if results.len() > 1 && best > Some(0) => {
+                return refuse("the snapshots of several clusters have");
+            }
+            None => results.swap_remove(0).1,
         };
         match found {
             Found::Points(request, snapshots) | Found::Metadata(request, snapshots) => {
@@ -113,12 +107,6 @@ impl<'a> Index<'a> {
             }
             Found::Nothing(reason) => Err(reason),
         }
-    }
-
-    /// Returns whether all snapshots of the cluster `earlier` were made before the first one of `later`.
-    fn precedes(&self, earlier: u64, later: u64) -> bool {
-        let clusters = self.entries.iter().filter_map(|(_, cluster)| *cluster);
-        clusters.skip_while(|it| *it != later).all(|it| it != earlier)
     }
 
     /// Names the newest snapshot with requested points of each cluster but the `chosen` one.

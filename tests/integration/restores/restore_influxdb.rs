@@ -194,7 +194,7 @@ fn portable_backup_of_one_database_does_not_hide_the_users_of_an_older_one() {
 
     Fault::Remove.apply(&backups.files("meta")[0]);
     backups.restore(&node, "").fails_with("no users or grants");
-    backups.restore(&node, "-db d -newdb e").succeeds().prints("no grants are restored");
+    backups.restore(&node, "-db d -newdb e").fails_with("no users or grants");
     assert_points(&node, "e", &["m v=1 1"]);
 }
 

@@ -38,7 +38,6 @@ fn shared_repository_never_supplies_another_cluster_on_a_guess() {
     write(&other, "e", &["m v=3 1"]);
     repository.snapshot(&ours, "");
     let hint = format!("e.autogen; to read them, add -snapshot {}", repository.snapshot(&other, ""));
-    repository.snapshot(&ours, "");
     let [own_flag, other_flag] = [0, 1].map(|at| format!("-cluster {}", cluster_of(&repository, at)));
 
     repository.restore(&ours, "-replace").succeeds().prints(&other_flag).prints(&hint);
@@ -62,23 +61,6 @@ fn shared_repository_never_supplies_another_cluster_on_a_guess() {
     assert_points(&new, "d", &["m v=1 1"]);
     repository.run(&format!("inspect export {own_flag}")).succeeds().prints("m v=1 ");
     export(&own_flag).succeeds();
-}
-
-#[test]
-fn cluster_that_replaced_another_needs_no_flag() {
-    let (lost, rebuilt, repository) = (node_with(&["m v=1 1"]), Node::start(QUIET), Repository::new());
-    repository.snapshot(&lost, "");
-    // The nightly backup runs before the restore.
-    repository.snapshot(&rebuilt, "");
-    repository.restore(&rebuilt, "").succeeds();
-    write(&rebuilt, "d", &["m v=2 2"]);
-    repository.snapshot(&rebuilt, "");
-
-    let drill = Node::start(QUIET);
-    repository.restore(&drill, "").succeeds().prints(&format!("-cluster {}", cluster_of(&repository, 0)));
-    assert_points(&drill, "d", &["m v=1 1", "m v=2 2"]);
-    let export = Run::of(repository.command("export-influxdb -backup").arg(repository.sibling("out")));
-    export.succeeds().prints("d.autogen: 2 values");
 }
 
 #[test]
@@ -110,10 +92,7 @@ fn subscriptions_are_created_in_another_cluster_only_on_request() {
     repository.snapshot(&live, "");
     let has_subscription = |node: &Node| execute(node, "SHOW SUBSCRIPTIONS").contains("127.0.0.1:9");
 
-    let run = repository
-        .restore(&test, "")
-        .succeeds()
-        .prints("left out: subscription s of d.autogen to 127.0.0.1:9");
+    let run = repository.restore(&test, "").fails_with("MISSING: subscription s of d.autogen to 127.0.0.1:9");
     assert!(!run.prints("-subscriptions create").text.contains("secret"));
     assert_points(&test, "d", &["m v=1 1"]);
     repository.restore(&test, "-subscriptions skip").succeeds().prints("left out: subscription s");
@@ -127,7 +106,7 @@ fn subscriptions_are_created_in_another_cluster_only_on_request() {
 }
 
 #[test]
-fn empty_name_is_refused_and_the_default_target_is_named() {
+fn restore_without_a_named_target_changes_nothing() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
     repository.snapshot(&node, "");
     execute(&node, "DROP MEASUREMENT m");
@@ -144,9 +123,10 @@ fn empty_name_is_refused_and_the_default_target_is_named() {
     let restore = || Run::of(repository.command("restore -dry-run").env("HOME", repository.sibling("home")));
     // The machine's own configuration would name a target.
     if !fs::exists("/etc/tidemark/tidemark.conf").unwrap_or(true) {
-        let target = format!("target: a new server in {}", data.display());
-        restore().succeeds().prints(&target).prints("for a running server, add -host");
+        restore().fails_with("no target: add -host");
         assert!(!data.exists());
+        fs::create_dir(&data).expect("failed to create the directory");
+        restore().succeeds().prints(&format!("target: a new server in {}", data.display()));
     }
 }
 

@@ -55,7 +55,7 @@ fn restore_skips_nothing_by_the_wrong_clock_of_a_stopped_server() {
 }
 
 #[test]
-fn restore_notes_that_it_skips_everything_by_the_clock_of_a_new_server() {
+fn restore_fails_if_it_skips_everything_by_the_clock_of_a_new_server() {
     let ((source, _), clock) = (node_with_recent_point(), Clock::new());
     clock.set_ahead(365 * 86_400);
     let target = Node::start_prepared(QUIET, clock.preload());
@@ -64,7 +64,7 @@ fn restore_notes_that_it_skips_everything_by_the_clock_of_a_new_server() {
         repository.backup(&source, format).succeeds();
         for flag in ["", "-dry-run"] {
             let restore = format!("restore -host {} -skip-expired {flag}", target.client().address);
-            run_ahead(365, &repository, &restore).succeeds().prints("correct the clock");
+            run_ahead(365, &repository, &restore).fails_with("correct the clock");
         }
     }
     assert!(execute(&target, "SHOW DATABASES").contains(r#""d""#));
@@ -75,14 +75,10 @@ fn later_backup_is_the_newer_one() {
     let (node, host) = node_with_recent_point();
     for (format, database) in [("-portable", "e"), ("", "f")] {
         let repository = Repository::new();
-        run_ahead(365, &repository, &format!("backup -host {host} {format}"))
-            .succeeds()
-            .prints("clock shows");
+        run_ahead(365, &repository, &format!("backup -host {host} {format}")).fails_with("clock shows");
         execute(&node, &format!("CREATE DATABASE {database}"));
         write(&node, database, &["m v=1 1"]);
-        run_ahead(-365, &repository, &format!("backup -host {host} {format}"))
-            .succeeds()
-            .prints("clock shows");
+        run_ahead(-365, &repository, &format!("backup -host {host} {format}")).fails_with("clock shows");
         execute(&node, &format!("DROP DATABASE {database}"));
         repository.restore(&node, "").succeeds();
         assert_eq!(points(&node, database), ["m v=1 1"], "{format}");

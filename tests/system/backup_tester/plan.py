@@ -73,10 +73,10 @@ class Plan:
         self._require_none(expected.required.keys() - created, "not created")
         self._require_none(created - expected.required.keys() - expected.optional.keys(), "created")
         self._require_none(expected.kept - self.objects("keep"), "kept without a `keep:` line")
-        listed = {entry for entry in self.objects("left out") if entry.kind == "subscription"}
-        self._require_none(listed ^ expected.withheld, "wrong in the `left out:` lines")
-        if expected.withheld and options.subscriptions is None:
-            self._require("-subscriptions create" in self._result.stdout, "the flag is not named")
+        for label, choice in (("left out", "skip"), ("MISSING", None)):
+            listed = {entry for entry in self.objects(label) if entry.kind == "subscription"}
+            withheld = expected.withheld if options.subscriptions == choice else set()
+            self._require_none(listed ^ withheld, f"wrong in the `{label}:` lines")
 
     def _check_points(self, expected: Restored, options: Options) -> None:
         label, other = ("replace", "add") if options.replaces else ("add", "replace")
@@ -93,8 +93,13 @@ class Plan:
     def _check_missing(self, expected: Restored, options: Options, has_read_files: bool) -> None:
         gaps = [gap for gap in expected.gaps if gap.cause != "corrupt" or has_read_files]
         for line in self.missing:
-            policies = tuple(f"{gap.group.database}.{gap.group.policy}" for gap in gaps)
-            self._require(line.startswith(policies), f"nothing explains `MISSING: {line}`")
+            if line.startswith("subscription "):
+                self._require("-subscriptions" in line, "a missing subscription does not name its flag")
+            elif line.startswith("all points of "):
+                self._require(not expected.points, "not all points have expired")
+            else:
+                policies = tuple(f"{gap.group.database}.{gap.group.policy}" for gap in gaps)
+                self._require(line.startswith(policies), f"nothing explains `MISSING: {line}`")
         for gap in gaps:
             is_filled = gap.cause == "removed" and any(map(options.scope.contains, gap.fill))
             if is_filled or gap.doubtful & expected.points.keys():

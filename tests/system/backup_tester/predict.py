@@ -142,24 +142,13 @@ def select(snapshots: list[Snapshot], damaged: set[str], options: Options, targe
         return next(Selection([it.id], it) for it in snapshots if it.id == options.snapshot)
     request, clusters = options.scope, {it.cluster for it in snapshots}
     with_points = {it.cluster for it in snapshots if selected_points(it, request)}
-    order = [it.cluster for it in snapshots]
-
-    def precedes(earlier: str, later: str) -> bool:
-        return earlier not in order[order.index(later) :]
-
     if options.cluster or target in clusters:
         snapshots = [it for it in snapshots if it.cluster == (options.cluster or target)]
     elif len(clusters) > 1:
-        if len(with_points) < 2:
-            return None
-        last = order[-1]
-        if not all(precedes(it, last) for it in with_points - {last}):
-            return "ambiguous"
-        snapshots = [it for it in snapshots if it.cluster == last]
+        return "ambiguous" if len(with_points) > 1 else None
     # A shard that cannot be read may have any point.
     if not options.cluster and all(lacks(it, request) and it.id not in damaged for it in snapshots):
-        own = snapshots[0].cluster
-        return "ambiguous" if any(not precedes(it, own) for it in with_points) else None
+        return "ambiguous" if with_points else None
     selection = newest(snapshots, request)
     if selection is None:
         return None

@@ -75,11 +75,12 @@ impl<'a> Expiry<'a> {
             return plan.push(Line::Conflict, conflict);
         }
         // A new server has nothing to compare its clock with, so one that is far ahead shows only here.
+        let kind = if remaining.is_empty() { Line::Missing } else { Line::Note };
         for (database, policy) in expired.difference(&remaining) {
             let text = format!(
                 "all points of {database}.{policy} have expired; correct the clock if the time is not {now}"
             );
-            plan.push(Line::Note, text);
+            plan.push(kind, text);
         }
     }
 }

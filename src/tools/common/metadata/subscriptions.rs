@@ -9,7 +9,7 @@ use super::object::{Object, Objects};
 use crate::common::plan::{Line, Plan};
 use crate::common::target::{Target, host_and_port};
 
-/// Without a `choice`, the subscriptions that the target lacks are left out, with advice.
+/// Without a `choice`, the subscriptions that the target lacks are reported as missing.
 pub(crate) fn plan_subscriptions(
     schema: &Schema,
     target: &Target,
@@ -47,10 +47,10 @@ pub(crate) fn plan_subscriptions(
         match choice {
             _ if destinations.is_empty() => {}
             None => plan.push(
-                Line::LeftOut,
+                Line::Missing,
                 format!(
-                    "{description}, because the backup is from another cluster; if this one replaces it, run \
-                     the command again with -subscriptions create"
+                    "{description}, because the backup is from another cluster; add -subscriptions create if \
+                     this one replaces it, or -subscriptions skip for a test"
                 ),
             ),
             Some(SubscriptionChoice::Skip) => plan.push(Line::LeftOut, description),
