@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use super::metadata::to_schema;
-use super::source::{ShardFiles, Source, SourceGroup, UnlistedShard};
+use super::source::{LeftOut, ShardFiles, Source, SourceGroup, UnlistedShard};
 use crate::common::metadata::QUERY_DELAY_NS;
 use crate::tsm1::meta::{Group, InfluxMeta};
 
@@ -145,7 +145,7 @@ impl Inventory {
     }
 
     /// Returns the groups that are not deleted, and moves their files out of `self.shards`.
-    fn take_listed_shards(&mut self, left_out: &mut Vec<String>) -> Vec<SourceGroup> {
+    fn take_listed_shards(&mut self, left_out: &mut Vec<LeftOut>) -> Vec<SourceGroup> {
         let mut result = Vec::new();
         let mut without_files = BTreeMap::<_, Vec<u64>>::new();
         for (database, policy, group) in groups(&self.metadata).filter(|(.., group)| group.deleted_at == 0) {
@@ -182,13 +182,13 @@ impl Inventory {
             result.push(SourceGroup { database, policy, server_id, id, start, end, shards });
         }
         for ((location, is_left_out), ids) in without_files {
-            let (lines, reason) = match is_left_out {
-                true => (&mut *left_out, "are not in the backup"),
-                false => (&mut self.notes, "that InfluxDB created in advance have no files"),
-            };
             let shown = Vec::from_iter(ids.iter().take(IDS_SHOWN).map(u64::to_string)).join(", ");
             let more = if ids.len() > IDS_SHOWN { ", ..." } else { "" };
-            lines.push(format!("{location}: {} shards {reason} ({shown}{more})", ids.len()));
+            let describe = |reason| format!("{location}: {} shards {reason} ({shown}{more})", ids.len());
+            match is_left_out {
+                true => left_out.push(LeftOut { message: describe("are not in the backup"), location }),
+                false => self.notes.push(describe("that InfluxDB created in advance have no files")),
+            }
         }
         result
     }

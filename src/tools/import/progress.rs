@@ -24,7 +24,7 @@ pub(super) fn plan_gaps(source: &Source, kind: Line, plan: &mut Plan) {
         .into_iter()
         .for_each(|last| last.push_str("\nadd -ignore-missing to do without these files"));
     plan.extend(kind, missing);
-    plan.extend(Line::LeftOut, source.left_out.iter().cloned());
+    plan.extend(Line::LeftOut, source.left_out.iter().map(|it| it.message.clone()));
     plan.extend(Line::Note, source.notes.iter().cloned());
 }
 

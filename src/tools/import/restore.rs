@@ -8,7 +8,7 @@ use tidemark_meta::ClusterMeta;
 use super::importer::Importer;
 use super::inventory::location;
 use super::skipped::SkippedFile;
-use super::source::{Source, SourceGroup};
+use super::source::{LeftOut, Source, SourceGroup};
 use super::state::State;
 use super::step::Pass;
 use super::target_check::wait_for_deletes;
@@ -129,28 +129,28 @@ fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<(
         return Err(format!("the backup has nothing in {scope}"));
     }
     let is_selected = |place: &str| {
-        database.as_ref().is_none_or(|name| place.starts_with(&location(name, "")))
-            && policy.as_ref().is_none_or(|name| place.ends_with(&location("", name)))
+        place.is_empty()
+            || database.as_ref().is_none_or(|name| place.starts_with(&location(name, "")))
+                && policy.as_ref().is_none_or(|name| place.ends_with(&location("", name)))
     };
-    // Each begins with its location.
-    source.left_out.retain(|text| is_selected(text.split(": ").next().unwrap_or_default()));
+    source.left_out.retain(|it| is_selected(&it.location));
     // Their missed windows may need the points of other shards.
     for database in source.schema.databases.iter_mut().filter(|_| args.shard.is_some()) {
-        source.left_out.extend(database.continuous_queries.drain(..).map(|query| {
-            format!(
+        source.left_out.extend(database.continuous_queries.drain(..).map(|query| LeftOut {
+            location: String::new(),
+            message: format!(
                 "continuous query {} of {}, because -shard restores only some points",
                 query.name, database.name
-            )
+            ),
         }));
     }
     // influxd saves all metadata, even if it backs up the shards of only one database.
     if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
         return Err(format!("the backup has the metadata of {scope}, but none of its shards"));
     }
-    source.unlisted.retain(|shard| {
-        (is_selected(&shard.location) || shard.location.is_empty())
-            && args.shard.is_none_or(|id| id == shard.id)
-    });
+    source
+        .unlisted
+        .retain(|shard| is_selected(&shard.location) && args.shard.is_none_or(|id| id == shard.id));
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::stats::ShardLoad;
 use tidemark_meta::width;
 
+use super::inventory::location;
 use crate::common::metadata::Schema;
 use crate::common::shard_groups::RequiredRange;
 use crate::{Result, failed_to};
@@ -26,8 +27,7 @@ pub(crate) struct Source {
     pub unlisted: Vec<UnlistedShard>,
     /// The number of shards with files that are left out on purpose.
     pub skipped_shards: usize,
-    /// Describes the data that InfluxDB may have had, and that is left out on purpose.
-    pub left_out: Vec<String>,
+    pub left_out: Vec<LeftOut>,
     /// Notes for the operator.
     pub notes: Vec<String>,
     /// Whether InfluxDB may have stored more since. Otherwise these are the files of a stopped server.
@@ -71,6 +71,13 @@ pub(crate) struct UnlistedShard {
     /// `database.policy`, or empty if it is unknown.
     pub location: String,
     pub id: u64,
+    pub message: String,
+}
+
+/// Data that InfluxDB may have had, and that is left out on purpose.
+pub(crate) struct LeftOut {
+    /// `database.policy`, or empty if it is unknown.
+    pub location: String,
     pub message: String,
 }
 
@@ -145,12 +152,16 @@ pub(super) fn tombstone_path(tsm: &Path) -> PathBuf {
 impl Source {
     /// Leaves out the absent and unlisted files, instead of the groups that lack them.
     pub(crate) fn ignore_missing(&mut self) {
-        for shard in self.groups.iter_mut().flat_map(|group| &mut group.shards) {
-            shard.is_partial = !shard.missing.is_empty();
-            self.left_out.append(&mut shard.missing);
+        for SourceGroup { database, policy, shards, .. } in &mut self.groups {
+            for shard in shards {
+                shard.is_partial = !shard.missing.is_empty();
+                let left_out = |message| LeftOut { location: location(database, policy), message };
+                self.left_out.extend(shard.missing.drain(..).map(left_out));
+            }
         }
         self.skipped_shards += self.unlisted.len();
-        self.left_out.extend(self.unlisted.drain(..).map(|shard| shard.message));
+        self.left_out
+            .extend(self.unlisted.drain(..).map(|it| LeftOut { location: it.location, message: it.message }));
     }
 
     /// Returns the groups that lack files.

@@ -13,10 +13,11 @@ use tidemark_engine::model::ColumnData;
 use tidemark_tools::tsm1::meta::{Database, InfluxMeta};
 
 use crate::backups::backup::tidemarkd;
+use crate::migration::import_schema_changes::import;
 use crate::migration::move_in::{WEEK, group, policy, write_tsm};
 use crate::oracle::random::env_number;
 use crate::support::Node;
-use crate::support::repository::Process;
+use crate::support::repository::{Process, Repository};
 use crate::tools::foreign_files::{ONE_CORE, path_str, read_tree, run_script};
 use crate::tools::reruns::{import_influxdb, wal_entry};
 
@@ -234,6 +235,20 @@ fn absent_and_unlisted_shards_fail_unless_they_are_ignored() {
     let unlist = r#"rm *.s2.tar.gz; sed -i 's/,{[^{]*s2.tar.gz[^}]*}//' *.manifest"#;
     check(Format::Portable, unlist, "s2.tar.gz does not exist", 1);
     check(Format::Portable, "cp *.s2.tar.gz 20250102T030405Z.s2.tar.gz", "20250102T030405Z.manifest", 1);
+}
+
+#[test]
+fn empty_archive_is_missing_from_a_selection_and_proves_no_import() {
+    let (node, increment, full) = (Node::start(ONE_CORE), Repository::new(), Repository::new());
+    create_source(&increment.path, Format::Legacy, &metadata());
+    create_source(&full.path, Format::Legacy, &metadata());
+    write_file(&increment.path.join("d.autogen.00002.00"), &[0; 1024]);
+    increment.restore(&node, "-db d -newdb e").fails_with("00002.00 has no data");
+    increment.restore(&node, "-db d -newdb e -ignore-missing").succeeds().prints("00002.00 has no data");
+    import(&increment, &node, "").fails_with("00002.00 has no data");
+    import(&increment, &node, "-finish -verify").fails_with("00002.00 has no data");
+    let flags = format!("-finish -work {}", increment.sibling("tidemark-move-in").display());
+    import(&full, &node, &flags).fails_with("not verified");
 }
 
 #[test]
