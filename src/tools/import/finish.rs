@@ -60,17 +60,19 @@ pub(super) fn plan_unrecorded(
 }
 
 /// Removes and describes the users that the target lacks, if the state file knows nothing of the source.
-/// Creating them could give a dropped user access again.
+/// Creating them could give a dropped user access again. Lists them as imported, so that every later
+/// `-finish` takes them for dropped too.
 pub(super) fn remove_unrecorded_users(
     schema: &mut Schema,
-    progress: &Progress,
+    progress: &mut Progress,
     meta: &ClusterMeta,
 ) -> Vec<String> {
     let is_recorded = schema.databases.iter().any(|it| progress.names.contains(&it.name, None));
     let users = schema.users.extract_if(.., |it| !is_recorded && meta.user(&it.name).is_none());
-    users
-        .map(|it| format!("user {}, who may have been dropped; -meta-only creates all users", it.name))
-        .collect()
+    let names = Vec::from_iter(users.map(|it| it.name));
+    progress.users.extend_from_slice(&names);
+    let describe = |name| format!("user {name}, who may have been dropped; -meta-only creates all users");
+    names.iter().map(describe).collect()
 }
 
 /// Makes the queries go over every window since the first import, because InfluxDB's results are partial

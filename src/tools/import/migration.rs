@@ -77,7 +77,7 @@ impl Migration {
                         .filter(|it| !it.is_empty());
                     if compared.is_some() {
                         let users =
-                            finish::remove_unrecorded_users(&mut source.schema, &state.progress, meta);
+                            finish::remove_unrecorded_users(&mut source.schema, &mut state.progress, meta);
                         plan.extend(Line::LeftOut, users);
                     }
                 }

@@ -34,6 +34,9 @@ fn finish_without_its_work_directory_needs_every_value() {
         .prints("has all 2 values")
         .prints("left out: user dropped");
     assert_shows(&target, "SHOW CONTINUOUS QUERIES", "QUERY q");
+    for flags in ["-finish", "-finish -verify", "-finish -ignore-missing"] {
+        import(&backup, &target, flags).succeeds().prints("left out: user dropped");
+    }
     assert!(!execute(&target, "SHOW USERS").contains("dropped"));
 }
 
