@@ -184,7 +184,15 @@ impl Migration {
         let dir = work.path().display();
         match (self.step, is_complete) {
             (Step::Finish { .. }, true) => {
-                outln!("migration finished; {dir} is needed only for further imports")
+                let paused = retention::paused(&self.source, &self.state.progress, &target.metadata()?);
+                match paused.is_empty() {
+                    true => outln!("migration finished; {dir} is needed only for further imports"),
+                    false => outln!(
+                        "retention of {} stays paused for the pending windows; enable continuous queries, \
+                         and run -finish again with the work directory {dir}",
+                        paused.join(", ")
+                    ),
+                }
             }
             (Step::Finish { .. }, false) => {
                 outln!("retention may still be paused; fix what is MISSING, and run -finish again")

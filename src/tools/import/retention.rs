@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange};
@@ -72,6 +71,7 @@ pub(super) fn plan_resume(
 ) {
     let expired =
         expired_groups(source, &Expiry { schema: &source.schema, target: &ClusterMeta::default(), now });
+    let when = source.schema.queries().next().map_or("", |_| ", once no missed window needs them");
     for (database, Policy { name, duration, .. }) in finite_policies(&source.schema) {
         let Some(current) = meta.retention_policy(database, name).filter(|it| it.duration == 0) else {
             continue;
@@ -80,7 +80,8 @@ pub(super) fn plan_resume(
             (format_duration_go(*duration), expired.get(&(database, name.as_str())).unwrap_or(&0));
         let text = match progress.paused.contains(&current.id.0) {
             true => format!(
-                "resumes with a duration of {duration}, and deletes {count} of the source's shard groups"
+                "resumes with a duration of {duration}, and deletes {count} of the source's shard \
+                 groups{when}"
             ),
             false => format!(
                 "keeps an infinite duration, because the work directory does not list it as created by an \
@@ -101,10 +102,6 @@ pub(super) fn resume(source: &Source, progress: &mut Progress, target: &AdminCli
         let Some(current) = meta.retention_policy(database, name) else { continue };
         if current.duration == 0 && progress.paused.contains(&current.id.0) {
             if source.schema.has_pending_reader(&meta, database, name) {
-                outln!(
-                    "note: retention of {database}.{name} stays paused for the pending windows; keep the \
-                     work directory, and run -finish again when the server runs continuous queries"
-                );
                 continue;
             }
             let change = RetentionPolicyChange { duration: Some(*duration), ..Default::default() };
@@ -118,6 +115,14 @@ pub(super) fn resume(source: &Source, progress: &mut Progress, target: &AdminCli
         progress.paused.retain(|id| *id != current.id.0);
     }
     Ok(outcome)
+}
+
+/// Returns the qualified names of the source's policies that are paused.
+pub(super) fn paused(source: &Source, progress: &Progress, meta: &ClusterMeta) -> Vec<String> {
+    let paused = finite_policies(&source.schema).filter(|(database, policy)| {
+        meta.retention_policy(database, &policy.name).is_some_and(|it| progress.paused.contains(&it.id.0))
+    });
+    paused.map(|(database, policy)| format!("{database}.{}", policy.name)).collect()
 }
 
 /// Returns the number of expired groups with data, by database and retention policy.

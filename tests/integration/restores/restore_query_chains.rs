@@ -92,7 +92,8 @@ fn finish_keeps_the_points_that_pending_windows_need() {
         (portable_backup(&source), Node::start("[continuous_queries]\nenabled = false\n"));
     let has_policy = |node: &Node, row: &str| execute(node, "SHOW RETENTION POLICIES ON d").contains(row);
     import(&backup, &node, "").succeeds();
-    import(&backup, &node, "-finish").succeeds().prints("retention of d.r stays paused");
+    let run = import(&backup, &node, "-finish").succeeds().prints("retention of d.r stays paused");
+    assert!(!run.text.contains("migration finished"), "{}", run.text);
     assert!(has_policy(&node, r#"["r","0s""#) && has_policy(&node, r#"["unread","4800h"#));
     node.stop();
     node.configuration.clear();
