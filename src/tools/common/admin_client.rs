@@ -30,7 +30,7 @@ const MAX_ATTEMPTS: u32 = 10;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Time allowed for a ping.
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time allowed for a request, unless the server has to flush a shard, or to verify or rewrite one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use tidemark_cli::server::Login;
 use tidemark_shell::address_list;
-use tidemark_shell::connection::{Address, Connection, DEFAULT_PORT, Target};
+use tidemark_shell::connection::{Address, Connection, DEFAULT_PORT, RequestError, Target};
 use tidemark_shell::socket::WaitHooks;
 
+use super::admin_client::PING_TIMEOUT;
 use super::same_cluster;
 use crate::Result;
 
@@ -17,6 +18,13 @@ pub(crate) const DEFAULT_HOST: &str = "127.0.0.1:8086";
 pub(crate) fn anonymous(address: Address, unix: Option<PathBuf>) -> Connection {
     let (username, password) = Default::default();
     Connection::new(Target { address, unix, unsafe_ssl: true, username, password }, WaitHooks::default())
+}
+
+/// Returns whether `host` is a valid list of addresses, none of which responds.
+pub(crate) fn is_unreachable(host: &str) -> bool {
+    let ping = |address| anonymous(address, None).with_timeout(PING_TIMEOUT).ping();
+    address_list::parse(host, false, DEFAULT_PORT)
+        .is_ok_and(|all| all.into_iter().all(|it| matches!(ping(it), Err(RequestError::Unreachable(_)))))
 }
 
 /// Returns a connection to the server whose HTTP address is `host`, or to a comma-separated list of nodes.

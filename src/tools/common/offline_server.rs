@@ -53,6 +53,12 @@ pub(crate) fn lock_data_dir(
     }
 }
 
+/// Returns whether a server is running on the data directory that a configuration file names.
+pub(crate) fn is_locked(config_path: &Path) -> bool {
+    let file = load_config(Some(config_path)).ok().and_then(|it| File::open(it.data.dir.join("lock")).ok());
+    file.is_some_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 pub(crate) struct OfflineServer {
     child: Child,
     /// The directory that contains the socket.

@@ -48,7 +48,7 @@ mod version;
 
 use std::path::PathBuf;
 
-use tidemark_cli::server::ImportArgs;
+use tidemark_cli::server::{ImportArgs, config_file};
 use tidemark_meta::ClusterMeta;
 
 pub(crate) use self::backups::is_influxdb_backup;
@@ -60,7 +60,9 @@ use self::source::Source;
 use self::state::State;
 use self::step::{Pass, Step};
 use crate::Result;
+use crate::common::login::is_unreachable;
 use crate::common::metadata::plan_containers;
+use crate::common::offline_server::is_locked;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
 use crate::common::work_dir::{STATE_FILE, WorkDir};
@@ -85,7 +87,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         false => Target::running(&args.host, &args.login),
     };
     let target = match (target, &source) {
-        (Err(error), Some(source)) if args.dry_run => return describe_source(source, step, &error, plan),
+        (Err(error), Some(source)) if plans_without_target(args, step) => {
+            return describe_source(source, step, &error, plan);
+        }
         (target, _) => target?,
     };
     plan.push(Line::Target, target.to_string());
@@ -110,7 +114,18 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     })
 }
 
-/// The dry run for a target that cannot be opened. Operators check a source before they stop or start one.
+/// Returns whether this is the dry run of an import whose target is unnamed, running instead of stopped, or
+/// unreachable. Operators check a source before they prepare a target.
+fn plans_without_target(args: &ImportArgs, step: Step) -> bool {
+    args.dry_run
+        && matches!(step, Step::Metadata | Step::Import { .. })
+        && match args.host.is_empty() {
+            true => config_file(args.config.as_ref()).is_none_or(|path| is_locked(&path)),
+            false => is_unreachable(&args.host),
+        }
+}
+
+/// The dry run without a target.
 fn describe_source(source: &Source, step: Step, error: &str, mut plan: Plan) -> Result<bool> {
     plan.push(Line::Target, format!("not checked, so this plan is for an empty server: {error}"));
     let meta = ClusterMeta::default();
