@@ -281,11 +281,13 @@ pub struct ImportArgs {
     pub dry_run: bool,
 }
 
-/// A major version of InfluxDB whose files can be imported.
+/// A major version of InfluxDB. The import refuses 2.x with advice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum InfluxdbVersion {
     #[value(name = "1")]
     V1,
+    #[value(name = "2", hide = true)]
+    V2,
 }
 
 #[derive(Debug, PartialEq, Args)]

@@ -77,6 +77,7 @@ const ONLINE_WORK_DIR: &str = "tidemark-move-in";
 
 /// Runs one step, and returns whether it is complete.
 pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
+    version::check_flag(args)?;
     let (step, mut plan) = (Step::new(args)?, Plan::default());
     let source = match step {
         Step::VerifyRunning => None,
@@ -147,9 +148,8 @@ fn list_source(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
     if dirs.as_ref().is_some_and(Dirs::lacks_metadata) {
         version::refuse_alone(path, &storage)?;
     }
-    let inventory = dirs.as_ref().map_or_else(|| backups::list(path, None, None), directory::list);
-    version::choose(args, &storage, inventory.as_ref().ok().and_then(|it| it.written_at), plan)?;
-    inventory
+    version::choose(args, &storage, plan)?;
+    dirs.as_ref().map_or_else(|| backups::list(path, None, None), directory::list)
 }
 
 fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source> {

@@ -2,14 +2,14 @@
 //!
 //! `influxd upgrade` copies the 1.x files and leaves them in place, where they look like a complete server
 //! but lack every later write. 2.x files *beside* a source therefore stop the import until a flag chooses.
-//! So do those in the upgrade's default *sibling* directory, if they are newer than the source. Others that
-//! are nearby may belong to an unrelated server, and get a note.
+//! So do those in the upgrade's default *sibling* directory. Those in a directory further up may belong to an
+//! unrelated server, and get a note.
 
 use std::path::{Path, PathBuf};
 
 use tidemark_cli::server::{ImportArgs, InfluxdbVersion};
 
-use super::source::{entries, modified_at, read_metadata_file};
+use super::source::{entries, read_metadata_file};
 use crate::Result;
 use crate::common::plan::{Line, Plan};
 
@@ -22,18 +22,19 @@ const PATH_KEYS: [&str; 2] = ["bolt-path", "engine-path"];
 const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark \
                       -import -database NAME -path FILE`";
 
+/// Fails if the flag asks for 2.x files.
+pub(super) fn check_flag(args: &ImportArgs) -> Result<()> {
+    match args.influxdb_version {
+        Some(InfluxdbVersion::V2) => Err(format!("the files of InfluxDB 2.x are not supported; {ADVICE}")),
+        Some(InfluxdbVersion::V1) | None => Ok(()),
+    }
+}
+
 /// Fails if 2.x files may have superseded a 1.x source, and no flag chooses. `storage` has its `meta`, `data`
-/// and `wal` directories, unless it is a backup. It last ran at `written_at`, if that is known.
-pub(super) fn choose(
-    args: &ImportArgs,
-    storage: &[&Path],
-    written_at: Option<i64>,
-    plan: &mut Plan,
-) -> Result<()> {
+/// and `wal` directories, unless it is a backup.
+pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> Result<()> {
     let roots = roots(&args.source, storage);
-    let sibling = find_sibling(&roots);
-    let newer = sibling.clone().filter(|path| modified_at(path) > written_at);
-    match (find_beside(&args.source, &roots).or(newer), args.influxdb_version) {
+    match (find_beside(&args.source, &roots).or_else(|| find_sibling(&roots)), args.influxdb_version) {
         (Some(found), None) => {
             return Err(format!(
                 "nothing was changed, because {} is from InfluxDB 2.x, so the 1.x files may lack everything \
@@ -41,7 +42,7 @@ pub(super) fn choose(
                 found.display()
             ));
         }
-        (Some(found), Some(InfluxdbVersion::V1)) => {
+        (Some(found), Some(_)) => {
             plan.push(Line::LeftOut, format!("the files of InfluxDB 2.x, such as {}", found.display()));
         }
         (None, _) => {
@@ -51,8 +52,8 @@ pub(super) fn choose(
                     found.display()
                 )
             };
-            let above = || roots.iter().flat_map(|root| root.ancestors()).find_map(bolt_file);
-            plan.extend(Line::Note, sibling.or_else(above).map(note));
+            let above = roots.iter().flat_map(|root| root.ancestors()).find_map(bolt_file);
+            plan.extend(Line::Note, above.map(note));
         }
     }
     Ok(())

@@ -30,6 +30,7 @@ fn upgraded_source_needs_a_flag_in_every_step() {
     for step in steps {
         import(&source, &node, step).fails_with("influxd.bolt is from InfluxDB 2.x");
     }
+    import(&source, &node, "-influxdb-version 2").fails_with("export-lp");
     assert!(
         !source.sibling("tidemark-move-in").exists() && !execute(&node, "SHOW DATABASES").contains("\"d\"")
     );
@@ -63,7 +64,7 @@ fn version_2_files_are_found_however_the_source_is_named() {
     );
     directory(r#"touch elsewhere; echo 'bolt-path = "elsewhere"' >etc/config.toml"#, "etc/influxdb.conf");
     for sibling in ["old2", "oldv2"] {
-        directory(&format!("mkdir {sibling}; touch -d tomorrow {sibling}/influxd.bolt"), "old");
+        directory(&format!("mkdir {sibling}; touch -d yesterday {sibling}/influxd.bolt"), "old");
     }
     check(Format::Portable, BACKUP, "old");
     check(Format::Legacy, BACKUP, "old");
@@ -72,11 +73,8 @@ fn version_2_files_are_found_however_the_source_is_named() {
 #[test]
 fn version_2_files_that_may_be_unrelated_are_noted() {
     let node = Node::start(QUIET);
-    for script in ["mkdir old2; touch -d yesterday old2/influxd.bolt", "touch influxd.bolt"] {
-        import(&source(Format::Directory, script, "old"), &node, "")
-            .succeeds()
-            .prints("is from InfluxDB 2.x");
-    }
+    let above = source(Format::Directory, "touch influxd.bolt", "old");
+    import(&above, &node, "").succeeds().prints("is from InfluxDB 2.x");
     let others =
         source(Format::Directory, "mkdir -p old/engine/data/x old/.bolt old/.influxdbv2 old2", "old");
     assert!(!import(&others, &node, "").succeeds().text.contains("2.x"));
