@@ -4,6 +4,7 @@
 //! identity.
 
 use std::process::{Command, Stdio};
+use std::sync::Once;
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
@@ -51,7 +52,10 @@ impl Credentials {
             found = from_section(&settings.credentials)?;
         }
         if let Some(credentials) = found {
-            problems.iter().for_each(|problem| errln!("note: {problem}; continuing with the static keys"));
+            // A command may open its storage several times.
+            static NOTED: Once = Once::new();
+            let note = |problem| errln!("note: {problem}; continuing with the static keys");
+            NOTED.call_once(|| problems.iter().for_each(note));
             return Ok(credentials);
         }
         match (problems.into_iter().next(), process) {

@@ -26,8 +26,12 @@ impl Endpoint {
     pub(super) fn new(bucket: &str, region: &str, settings: &Settings<'_>) -> Result<Self> {
         let ignore =
             settings.find(&["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"], &["ignore_configured_endpoint_urls"]);
-        let url = settings
-            .find(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], &["services.s3.endpoint_url", "endpoint_url"])
+        let variable = settings.find(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], &[]);
+        if let Some(problem) = settings.problems.first().filter(|_| variable.is_none()) {
+            return Err(problem.clone());
+        }
+        let url = variable
+            .or_else(|| settings.find(&[], &["services.s3.endpoint_url", "endpoint_url"]))
             .filter(|_| !ignore.is_some_and(|(_, value)| value.eq_ignore_ascii_case("true")));
         let (scheme, server, path) = match url {
             // The value is not quoted, because it may contain a password.

@@ -21,8 +21,8 @@ pub(super) struct Settings<'a> {
     pub credentials: Section,
     /// The profile in the config file, and its `services` section under names that start with `services.`.
     pub config: Section,
-    /// What could not be read. Only a command whose keys are in the variables or the credentials file can do
-    /// without it.
+    /// What could not be read. It may name the endpoint, so only a command with static keys and an endpoint
+    /// in the variables can do without it.
     pub problems: Vec<String>,
 }
 

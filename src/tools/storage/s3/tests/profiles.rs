@@ -100,7 +100,8 @@ fn credentials_come_from_the_first_source_that_has_them() {
 }
 
 #[test]
-fn static_keys_work_despite_an_unusable_profile() {
+fn static_keys_and_endpoint_work_despite_an_unusable_profile() {
+    let endpoint = ("AWS_ENDPOINT_URL", "http://s3.test");
     let variables = [("AWS_ACCESS_KEY_ID", "config"), ("AWS_SECRET_ACCESS_KEY", "b")];
     for (line, variable) in [
         ("role_arn = arn:aws:iam::1:role/r", ("", "")),
@@ -111,12 +112,23 @@ fn static_keys_work_despite_an_unusable_profile() {
         ("", ("AWS_CONFIG_FILE", "~/.aws")),
     ] {
         let config = format!("[default]\n{line}");
-        let from_file = Home::new(&config, &format!("[default]\n{line}\n{KEYS}")).load(&[variable]);
-        let from_variables = Home::new(&config, "").load(&[variable, variables[0], variables[1]]);
+        let from_file = Home::new(&config, &format!("[default]\n{line}\n{KEYS}")).load(&[variable, endpoint]);
+        let from_variables = Home::new(&config, "").load(&[variable, endpoint, variables[0], variables[1]]);
         for loaded in [from_file, from_variables] {
             assert_eq!(locked(&loaded.unwrap().credentials).key_id, "config", "{line} {variable:?}");
         }
     }
+}
+
+#[test]
+fn unreadable_setting_never_changes_the_endpoint() {
+    let check = |line: &str, variable, expected| {
+        let home = Home::new(&format!("[default]\n{line}"), &format!("[default]\n{KEYS}"));
+        assert_fails(home.load(&[variable]), expected);
+    };
+    check("endpoint_url = http://other\nservices = typo", ("", ""), "[services typo], which is missing");
+    check("endpoint_url s3.test", ("", ""), "line 2 of ");
+    check("", ("AWS_CONFIG_FILE", "~/.aws"), "failed to read");
 }
 
 #[test]
