@@ -15,7 +15,7 @@ const NAME_REUSED: &str =
     "the last one of a renamed or dropped database or policy; remove it with -snapshot if you do not need it";
 const BEFORE_LOSS: &str = "it may have the last copy of lost points";
 const AFTER_LOSS: &str = "it records a loss";
-const AFTER_DROP: &str = "it dates a drop";
+const AFTER_DROP: &str = "the first one after a drop";
 
 /// The least time that a user gets to notice a drop. A week outlasts a weekend and public holidays.
 const DROP_GRACE_NS: i64 = 7 * 86_400 * 1_000_000_000;
