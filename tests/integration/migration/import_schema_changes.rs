@@ -232,8 +232,7 @@ fn dry_run_checks_the_source_even_if_the_target_cannot_be_opened() {
 
 #[test]
 fn dry_run_fails_for_a_wrong_login_or_configuration_and_for_a_step_that_needs_the_target() {
-    let (backup, mut node) =
-        (portable_backup(&node_with(&["m v=1 1"])), Node::start("[http]\nauth-enabled = true"));
+    let (backup, mut node) = (portable_backup(&node_with(&["m v=1 1"])), Node::start("auth-enabled = true"));
     execute(&node, "CREATE USER root WITH PASSWORD 'right' WITH ALL PRIVILEGES");
     import(&backup, &node, "-dry-run -username root -password wrong").fails_with("refused access");
     backup.run("import-influxdb -dry-run -config typo.conf").fails_with("typo.conf");
