@@ -150,10 +150,11 @@ _tidemark_words() {
         'tidemark -precision') echo 'rfc3339 h m s ms u ns' ;;
         'tidemark -consistency') echo 'any one quorum all' ;;
         'tidemark -node') ;;
+        'tidemark -newdb') ;;
         'tidemark -path') ;;
         'tidemark -pps') ;;
         'tidemark -rejects') ;;
-        'tidemark flags') echo '-host -port -socket -path-prefix -ssl -unsafeSsl -username -password -database -execute -type -format -precision -pretty -consistency -node -import -export -path -compressed -pps -resume -rejects -raw -version -help' ;;
+        'tidemark flags') echo '-host -port -socket -path-prefix -ssl -unsafeSsl -username -password -database -execute -type -format -precision -pretty -consistency -node -import -newdb -export -path -compressed -pps -resume -rejects -raw -version -help' ;;
         *) return 1 ;;
     esac
 }
