@@ -24,25 +24,33 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 pub(crate) enum Delivery {
     /// All lines are stored, except for these.
     Stored(RejectedLines),
-    /// Some lines were rejected for this reason, and the server did not say which.
+    /// It is unknown which lines are stored, for this reason.
     Unconfirmed(String),
+    /// The request failed for this reason. Its lines may be stored, and cannot be repeated.
+    InDoubt(String),
     /// The database or retention policy does not exist, or the user may not write to it.
     BadTarget(String),
     /// The lines can be sent again in smaller requests.
     TooLarge,
 }
 
+/// Returns whether writing `text` twice leaves the same points.
+pub(crate) fn is_repeatable(text: &[u8]) -> bool {
+    Resend::for_write(text) != Resend::IfUnsent
+}
+
 /// Writes `lines` of `batch`, and calls `before_retry` with the time to wait after a temporary failure. Its
-/// second argument is a note for the user, the first time. Fails if the import must stop.
+/// second argument is a note for the user, the first time. Fails if the import must stop, and may send the
+/// lines again when it resumes.
 pub(crate) fn deliver(
     connection: &Connection,
     target: &WriteTarget,
     batch: &Batch,
     lines: Range<usize>,
+    is_repeatable: bool,
     before_retry: impl Fn(Duration, Option<String>) -> Result,
 ) -> Result<Delivery> {
     let text = batch.text(lines.clone());
-    let is_repeatable = Resend::for_write(text) != Resend::IfUnsent;
     let (mut backoff, mut attempts) = (BACKOFF_MIN, 0);
     loop {
         // Lines that cannot be repeated are not spent on a server that is down. Failover has its own probe.
@@ -58,8 +66,12 @@ pub(crate) fn deliver(
             },
         };
         let (mut wait, may_repeat) = (backoff, is_repeatable || !may_be_stored);
+        let stop = || match may_repeat {
+            true => Err(format!("failed to write a batch: {failure}")),
+            false => Ok(Delivery::InDoubt(failure.to_string())),
+        };
         match &failure {
-            RequestError::Interrupted => return Err(failure.to_string()),
+            RequestError::Interrupted => return stop(),
             RequestError::Unreachable(_) | RequestError::Hung(_) | RequestError::NoNode(_) => {}
             RequestError::Rejected { status: 429 | 502.., retry_after, .. } => {
                 wait = retry_after.unwrap_or(backoff);
@@ -71,20 +83,13 @@ pub(crate) fn deliver(
             RequestError::Rejected { status: 413, .. } => {}
             RequestError::Rejected { status, message, body, .. } => {
                 let lines = Vec::from_iter(lines.map(|index| batch.line(index)));
-                return interpret(*status, message, &Report::parse(body), &lines, target);
+                return interpret(*status, message, &Report::parse(body), &lines, target)
+                    .map_or_else(stop, Ok);
             }
         }
         // Another node could get later lines before the hung one executes these.
-        if connection.node_count() > 1 && is_hang(&failure) {
-            return Err(format!("failed to write a batch: {failure}"));
-        }
-        if !may_repeat {
-            return Err(format!(
-                "failed to write a batch: {failure}; lines {} to {} may be stored, and those without a \
-                 timestamp would be stored twice if they were sent again",
-                batch.places[lines.start].first_line,
-                batch.places[lines.end - 1].last_line
-            ));
+        if !may_repeat || connection.node_count() > 1 && is_hang(&failure) {
+            return stop();
         }
         attempts += 1;
         if attempts >= ATTEMPTS_MAX {
@@ -99,7 +104,7 @@ pub(crate) fn deliver(
 /// Returns false only if a failure shows that the request has stored nothing.
 fn may_have_stored(failure: &RequestError) -> bool {
     match failure {
-        RequestError::NoNode(_) | RequestError::Rejected { status: 429, .. } => false,
+        RequestError::NoNode(_) | RequestError::Rejected { status: 300..=399 | 401..=407 | 429, .. } => false,
         // InfluxDB and proxies refuse a long body with the standard phrase, before they store any of it.
         RequestError::Rejected { status: 413, body, .. } if body.contains("Request Entity Too Large") => {
             false
@@ -109,21 +114,20 @@ fn may_have_stored(failure: &RequestError) -> bool {
     }
 }
 
-/// Interprets a permanent error.
+/// Interprets a permanent error. Returns `None` if it is about neither the lines nor their target.
 fn interpret(
     status: u16,
     message: &str,
     report: &Report,
     lines: &[&[u8]],
     target: &WriteTarget,
-) -> Result<Delivery> {
+) -> Option<Delivery> {
     if status == 400 && report.is_about_lines(message) {
         let precision = Precision::from_token(&target.precision).unwrap_or_default();
         let rejected = report.rejected_lines(message, lines, precision);
-        return Ok(rejected.map_or_else(|| Delivery::Unconfirmed(message.to_owned()), Delivery::Stored));
+        let unconfirmed = || format!("{message}; the server does not say which lines it has rejected");
+        return Some(rejected.map_or_else(|| Delivery::Unconfirmed(unconfirmed()), Delivery::Stored));
     }
-    if matches!(status, 403 | 404) || message.starts_with("retention policy not found") {
-        return Ok(Delivery::BadTarget(message.to_owned()));
-    }
-    Err(format!("failed to write a batch: {message}"))
+    let is_bad_target = matches!(status, 403 | 404) || message.starts_with("retention policy not found");
+    is_bad_target.then(|| Delivery::BadTarget(message.to_owned()))
 }

@@ -7,7 +7,9 @@
 //!    printed, or saved by [`rejects`].
 //! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.
 //!
-//! Lines are sent in the order of the file, and never again once the server has acknowledged them.
+//! Lines are sent in the order of the file, and never again once the server has acknowledged them. A request
+//! that cannot be repeated is in doubt from before it is sent until its outcome is known, and a resumed import
+//! reports such lines instead of sending them.
 
 mod batch;
 mod delivery;
@@ -29,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use tidemark_cli::shell::Flags;
+use tidemark_line_protocol::Precision;
 
 use super::connection::{Connection, WriteTarget};
 use super::interrupt::Interrupt;
@@ -53,7 +56,8 @@ type Result<T = ()> = std::result::Result<T, String>;
 /// The state of a running import.
 struct Import<'a> {
     connection: &'a Connection,
-    interrupt: &'a Interrupt,
+    /// Set by the first Ctrl-C, which lets the current request finish.
+    interrupt: Interrupt,
     destination: Destination,
     target: WriteTarget,
     /// Why the server accepts no writes to `target`. Lines fail without a request until the next heading.
@@ -63,6 +67,8 @@ struct Import<'a> {
     /// The import's offset and counters, which are saved to the resume file.
     position: Position,
     resume_path: Option<std::path::PathBuf>,
+    /// True if the position is saved with every batch (`-resume`), and not only when the import stops.
+    is_resumable: bool,
     batch: Batch,
     statements: StatementRunner,
     section: Section,
@@ -100,18 +106,36 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     };
     position.identity = identity.unwrap_or_default();
     let mut destination = Destination::new(flags);
-    if position.offset > 0 && !destination.continues(&position) {
+    let is_resumed = position.has_begun();
+    if is_resumed && !destination.continues(&position) {
         return Err(format!(
             "the interrupted import had another -database or -newdb: repeat its flags, or delete {} to start \
              over",
             resume::path_for(path).display()
         ));
     }
+    let precision = match position.precision.take() {
+        Some(saved) if flags.precision.is_empty() => saved,
+        Some(saved)
+            if Precision::from_token(&saved) != Precision::from_token(&session.settings.precision) =>
+        {
+            return Err(format!(
+                "the interrupted import had another -precision: omit the flag, or delete {} to start over",
+                resume::path_for(path).display()
+            ));
+        }
+        _ => session.settings.precision.clone(),
+    };
+    position.precision = Some(precision.clone());
     position.newdb.clone_from(&flags.newdb);
+    if position.database.is_empty() {
+        destination.name().clone_into(&mut position.database);
+    }
     let mut source = open_checked(path, flags.compressed, &mut destination)?;
     // Until here, Ctrl-C simply ends the process.
-    session.interrupt.listen().map_err(|error| error.to_string())?;
-    if position.offset > 0 {
+    let on_first = || log(&mut io::stderr(), "note: stopping after the current request; Ctrl-C abandons it");
+    let interrupt = session.interrupt.listen_for_second(on_first).map_err(|error| error.to_string())?;
+    if is_resumed {
         source.skip_to(position.offset).map_err(|error| format_path_error(path, &error))?;
         log(&mut io::stdout(), &format!("Resuming after {} lines", position.lines));
     }
@@ -122,21 +146,17 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
             return Err(format!("{name} is the file being imported: choose a different -rejects path"));
         }
         name => Some(
-            Rejects::open(Path::new(name), input, position.offset > 0)
-                .map_err(|error| format!("{name}: {error}"))?,
+            Rejects::open(Path::new(name), input, is_resumed).map_err(|error| format!("{name}: {error}"))?,
         ),
     };
     let show_progress = io::stderr().is_terminal();
     let mut import = Import {
         connection: &session.connection,
-        interrupt: &session.interrupt,
+        interrupt,
         target: WriteTarget {
-            database: match position.database.as_str() {
-                "" => destination.name().to_owned(),
-                database => database.to_owned(),
-            },
+            database: position.database.clone(),
             retention_policy: position.retention_policy.clone(),
-            precision: session.settings.precision.clone(),
+            precision,
             consistency: session.settings.consistency.clone(),
         },
         destination,
@@ -147,6 +167,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         section: Section { is_dml: position.is_dml, has_statements: position.commands > 0 },
         position,
         resume_path,
+        is_resumable: flags.resume,
         batch: Batch::default(),
         statements: StatementRunner::default(),
         is_raw: flags.raw,
@@ -155,8 +176,8 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         bar: show_progress.then(|| progress::import_bar(source.file_size)),
         points_saved: 0,
     };
-    let result = import.process_lines(&mut Lines::new(source), flags.resume);
-    import.finish(result, flags.resume)
+    let result = import.process_lines(&mut Lines::new(source));
+    import.finish(result)
 }
 
 /// Opens the input. Fails if it contradicts the database that the user has named.
@@ -198,14 +219,19 @@ fn format_path_error(path: &Path, error: &io::Error) -> String {
 }
 
 impl Import<'_> {
-    fn process_lines(&mut self, lines: &mut Lines, is_resumable: bool) -> Result {
-        let read_error = |error: io::Error| format!("failed to read the import file: {error}");
+    fn process_lines(&mut self, lines: &mut Lines) -> Result {
         let mut line = Vec::new();
         loop {
-            let Some(kind) = lines.next(&mut line).map_err(read_error)? else { return self.write_batch() };
+            let next = lines.next(&mut line);
+            // Ctrl-C also ends the writer of a pipe, which must not pass for the end of the input.
             if self.interrupt.is_set() {
                 return Err("interrupted".to_owned());
             }
+            let Ok(Some(kind)) = next else {
+                // The batch has only whole lines, also if a read error has cut the next one.
+                self.write_batch()?;
+                return next.map(drop).map_err(|error| format!("failed to read the import file: {error}"));
+            };
             if let Some(error) = self.encoding_error(&line) {
                 self.write_batch()?;
                 return Err(error);
@@ -236,7 +262,7 @@ impl Import<'_> {
                 self.log_status();
             }
             if self.batch.is_empty() {
-                self.checkpoint(lines, is_resumable)?;
+                self.checkpoint(lines)?;
             }
         }
     }
@@ -290,7 +316,7 @@ impl Import<'_> {
 
     /// Records that the server has acknowledged every line read so far, and updates the progress bar. With
     /// `-resume`, also saves the position.
-    fn checkpoint(&mut self, lines: &Lines, is_resumable: bool) -> Result {
+    fn checkpoint(&mut self, lines: &Lines) -> Result {
         self.acknowledge(lines.offset(), self.position.lines, self.section.is_dml);
         if let Some(bar) = &self.bar {
             bar.set_position(lines.source().bytes_read());
@@ -299,7 +325,7 @@ impl Import<'_> {
         }
         // Save only after a batch, not after every comment line.
         let points = self.position.inserted + self.position.failed;
-        if is_resumable && points > self.points_saved {
+        if self.is_resumable && points > self.points_saved {
             self.points_saved = points;
             self.save_position()?;
         }
@@ -339,29 +365,61 @@ impl Import<'_> {
         }
         self.throttle()?;
         let batch = std::mem::take(&mut self.batch);
-        let written = self.write_lines(&batch, 0..batch.len());
+        let in_doubt =
+            batch.places.partition_point(|place| place.end_offset <= self.position.in_doubt_offset);
+        if in_doubt > 0 {
+            let reason = "not sent again, because the interrupted import may have stored them".to_owned();
+            self.record_delivery(&batch, 0..in_doubt, Delivery::Unconfirmed(reason))?;
+        }
+        let written = self.write_lines(&batch, in_doubt..batch.len());
         self.last_write = Instant::now();
         written
     }
 
-    /// Writes a range of lines, counts them, and advances the position.
     fn write_lines(&mut self, batch: &Batch, lines: Range<usize>) -> Result {
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let delivery = match &self.target_error {
+            Some(reason) => Delivery::BadTarget(reason.clone()),
+            None => self.send(batch, lines.clone()).inspect_err(|_| self.position.in_doubt_offset = 0)?,
+        };
+        self.record_delivery(batch, lines, delivery)
+    }
+
+    /// Sends a range of lines, and first marks them as in doubt if they cannot be repeated. After an error,
+    /// they can be sent again.
+    fn send(&mut self, batch: &Batch, lines: Range<usize>) -> Result<Delivery> {
+        let is_repeatable = delivery::is_repeatable(batch.text(lines.clone()));
+        self.position.in_doubt_offset =
+            if is_repeatable { 0 } else { batch.places[lines.end - 1].end_offset };
+        if self.is_resumable && !is_repeatable {
+            self.save_position()?;
+        }
         let before_retry = |wait, note: Option<String>| {
             if let Some(note) = note {
                 self.warn(&note);
             }
             self.wait(wait)
         };
-        let delivery = match &self.target_error {
-            Some(reason) => Delivery::BadTarget(reason.clone()),
-            None => delivery::deliver(self.connection, &self.target, batch, lines.clone(), before_retry)?,
-        };
+        delivery::deliver(self.connection, &self.target, batch, lines, is_repeatable, before_retry)
+    }
+
+    /// Counts and reports a range of lines, and advances the position.
+    fn record_delivery(&mut self, batch: &Batch, lines: Range<usize>, delivery: Delivery) -> Result {
         let (first, last) = (batch.places[lines.start], batch.places[lines.end - 1]);
         let failed = match delivery {
             Delivery::TooLarge => {
                 let middle = lines.start.midpoint(lines.end);
                 self.write_lines(batch, lines.start..middle)?;
                 return self.write_lines(batch, middle..lines.end);
+            }
+            Delivery::InDoubt(reason) => {
+                return Err(format!(
+                    "failed to write a batch: {reason}; lines {} to {} may be stored, and are not sent \
+                     again, because those without a timestamp would be stored twice",
+                    first.first_line, last.last_line
+                ));
             }
             Delivery::Stored(rejected) => {
                 for (index, reason) in &rejected {
@@ -371,8 +429,7 @@ impl Import<'_> {
             }
             Delivery::Unconfirmed(reason) => {
                 let mut text = format!(
-                    "error: lines {} to {}: {reason}; the server does not say which lines it has rejected, \
-                     so all count as failed",
+                    "error: lines {} to {}: {reason}, so all count as failed",
                     first.first_line, last.last_line
                 );
                 if let Some(rejects) = &mut self.rejects {
@@ -458,7 +515,7 @@ impl Import<'_> {
     }
 
     /// Prints the summary. If the import stopped early, saves the position and explains how to resume.
-    fn finish(mut self, result: Result, is_resumable: bool) -> Result {
+    fn finish(mut self, result: Result) -> Result {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();
         }
@@ -467,17 +524,18 @@ impl Import<'_> {
         }
         let position = &self.position;
         let mut stdout = io::stdout();
-        let has_begun = position.inserted > 0 || position.failed > 0 || position.commands > 0;
+        let has_begun = position.has_begun();
         if result.is_ok() || has_begun {
             log(&mut stdout, &format!("Processed {} commands", position.commands));
             log(&mut stdout, &format!("Processed {} inserts", position.inserted));
             log(&mut stdout, &format!("Failed {} inserts", position.failed));
         }
+        let can_resume = result.is_err() && has_begun && (position.offset > 0 || position.is_in_doubt());
+        if let Some(path) = self.resume_path.as_ref().filter(|_| self.is_resumable && !can_resume) {
+            let _ = std::fs::remove_file(path);
+        }
         match result {
             Ok(()) => {
-                if let Some(path) = self.resume_path.as_ref().filter(|_| is_resumable) {
-                    let _ = std::fs::remove_file(path);
-                }
                 let failures = [
                     (position.failed_commands, "statement failed", "statements failed"),
                     (position.failed, "point was not inserted", "points were not inserted"),
@@ -490,16 +548,17 @@ impl Import<'_> {
                 if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
             }
             Err(error) => {
-                if self.resume_path.is_none() || position.offset == 0 || !has_begun {
+                if self.resume_path.is_none() || !can_resume {
                     return Err(error);
                 }
                 self.save_position().map_err(|save_error| {
                     format!("{error}; failed to save the resume position: {save_error}")
                 })?;
-                Err(format!(
-                    "{error}; rerun the command with -resume to continue after line {}",
-                    position.acknowledged_lines
-                ))
+                let place = match position.is_in_doubt() {
+                    true => "the lines that may be stored, and with -rejects to save those".to_owned(),
+                    false => format!("line {}", position.acknowledged_lines),
+                };
+                Err(format!("{error}; rerun the command with -resume to continue after {place}"))
             }
         }
     }

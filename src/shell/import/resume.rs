@@ -23,6 +23,10 @@ pub(crate) struct Position {
     pub identity: FileFingerprint,
     /// The offset, in decompressed UTF-8 text, up to which the server has acknowledged every line.
     pub offset: u64,
+    /// The lines from `offset` up to this offset, if any, are in doubt: they may be stored, and some have no
+    /// timestamp. They are never sent again.
+    #[serde(default)]
+    pub in_doubt_offset: u64,
     /// Number of lines before `offset`.
     pub acknowledged_lines: u64,
     /// Number of lines read. Unacknowledged lines are read again after a resume.
@@ -35,14 +39,28 @@ pub(crate) struct Position {
     /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.
     #[serde(default)]
     pub newdb: String,
+    /// The precision of the timestamps. Releases up to 0.2.0 do not save it.
+    #[serde(default)]
+    pub precision: Option<String>,
     /// Number of lines of InfluxQL statements that were run.
     pub commands: u64,
     #[serde(default)]
     pub failed_commands: u64,
     /// Number of points that the server accepted.
     pub inserted: u64,
-    /// Number of points that the server rejected, or whose batch it rejected in part without naming them.
+    /// Number of points that the server rejected, or of which it is unknown whether they are stored.
     pub failed: u64,
+}
+
+impl Position {
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.in_doubt_offset > self.offset
+    }
+
+    /// Returns whether the server may have executed any line.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.is_in_doubt() || self.inserted > 0 || self.failed > 0 || self.commands > 0
+    }
 }
 
 pub(crate) fn identity(path: &Path) -> io::Result<FileFingerprint> {
@@ -91,8 +109,13 @@ pub(crate) fn save(path: &Path, position: &Position) -> io::Result<()> {
     }
     let temp_path = path.with_added_extension(format!("{:016x}", RandomState::new().hash_one(0)));
     let mut file = File::create_new(&temp_path)?;
-    let saved = file.write_all(&serde_json::to_vec(position)?).and_then(|()| fs::rename(&temp_path, path));
-    saved.inspect_err(|_| _ = fs::remove_file(&temp_path))
+    // Losing any other position in a crash only repeats lines that may be repeated.
+    let sync = |file: &File| if position.is_in_doubt() { file.sync_all() } else { Ok(()) };
+    let written = file.write_all(&serde_json::to_vec(position)?).and_then(|()| sync(&file));
+    written.and_then(|()| fs::rename(&temp_path, path)).inspect_err(|_| _ = fs::remove_file(&temp_path))?;
+    // Some file systems cannot sync a directory.
+    let _ = File::open(path.with_file_name(".")).and_then(|directory| sync(&directory));
+    Ok(())
 }
 
 #[cfg(test)]

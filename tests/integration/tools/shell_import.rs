@@ -3,8 +3,10 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 
 use flate2::write::GzEncoder;
 
@@ -194,12 +196,12 @@ fn batch_above_the_body_limit_is_sent_in_parts() {
     assert!(points(&node, "d").contains(&"m v=299 1".to_owned()));
 }
 
-/// Imports `text` into a server that answers the first write with `status` and `body`, or by closing the
-/// connection if `status` is 0. Returns the run, the number of writes and the rejects file.
-fn import_into_mock(text: &str, status: u16, body: &'static str) -> (Run, usize, String) {
+/// Starts a server that answers the first write with the status and body from `respond`, or by closing the
+/// connection if the status is 0. Returns its address and the number of writes.
+fn start_mock(respond: impl Fn() -> (u16, &'static str) + Send + 'static) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind");
     let address = listener.local_addr().expect("no address").to_string();
-    let writes = Arc::new(Mutex::new(0));
+    let writes = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&writes);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -210,22 +212,32 @@ fn import_into_mock(text: &str, status: u16, body: &'static str) -> (Run, usize,
                 head.iter().find_map(|it| it.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
             let _ = reader.read_exact(&mut vec![0; length.unwrap_or(0)]);
             let is_write = head.first().is_some_and(|line| line.starts_with("POST /write"));
-            let mut writes = counter.lock().expect("poisoned");
-            *writes += usize::from(is_write);
-            let (status, body) = if is_write && *writes == 1 { (status, body) } else { (204, "") };
+            let is_first = is_write && counter.fetch_add(1, Ordering::SeqCst) == 0;
+            let (status, body) = if is_first { respond() } else { (204, "") };
             if status != 0 {
                 let _ = write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{body}");
             }
         }
     });
+    (address, writes)
+}
+
+/// Returns a command that imports `file` in `directory`, and saves `rejects` there.
+fn import_command(address: &str, directory: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+    command.args(["-host", address, "-import", "-database", "d", "-path", "file", "-rejects", "rejects"]);
+    command.current_dir(directory);
+    command
+}
+
+/// Imports `text` into a [mock](start_mock). Returns the run, the number of writes and the rejects file.
+fn import_into_mock(text: &str, status: u16, body: &'static str) -> (Run, usize, String) {
+    let (address, writes) = start_mock(move || (status, body));
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     fs::write(directory.path().join("file"), text).expect("failed to write the file");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
-    command.args(["-host", &address, "-import", "-database", "d", "-path", "file", "-rejects", "rejects"]);
-    let run = Run::of(command.current_dir(&directory));
+    let run = Run::of(&mut import_command(&address, directory.path()));
     let rejects = fs::read_to_string(directory.path().join("rejects")).expect("failed to read the rejects");
-    let writes = *writes.lock().expect("poisoned");
-    (run, writes, rejects)
+    (run, writes.load(Ordering::SeqCst), rejects)
 }
 
 #[test]
@@ -271,5 +283,89 @@ fn server_without_reports_gets_each_line_once() {
         let (run, writes, rejects) = import_into_mock("m v=1 1\nm v=2u 2\n", status, body);
         run.fails_with(printed);
         assert!(writes == 1 && rejects.ends_with(saved), "{body}: {writes} writes, {rejects}");
+    }
+}
+
+#[test]
+fn resume_never_repeats_a_batch_without_timestamps() {
+    use libc::{SIGINT, SIGKILL};
+    // The signals during the first write, its response, and then all writes and the lines in doubt.
+    for (signals, status, expected) in [
+        (&[SIGINT][..], Some(204), (2, 0)),
+        (&[SIGINT, SIGINT], None, (2, 5_000)),
+        (&[SIGKILL], None, (2, 5_000)),
+        (&[], Some(502), (2, 5_000)),
+        (&[], Some(500), (2, 5_000)),
+        (&[], Some(401), (3, 0)),
+    ] {
+        let (respond, response) = mpsc::channel();
+        let (address, writes) = start_mock(move || (response.recv().unwrap_or(0), ""));
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+        let read = |name| fs::read_to_string(directory.path().join(name)).expect("failed to read");
+        fs::write(directory.path().join("file"), "m v=1\n".repeat(6_000)).expect("failed to write the file");
+        let mut command = import_command(&address, directory.path());
+        let log = fs::File::create(directory.path().join("log")).expect("failed to create the log");
+        command.args(signals.contains(&SIGKILL).then_some("-resume")).stdout(Stdio::null()).stderr(log);
+        let mut process = Process(command.spawn().expect("failed to start the shell"));
+        wait_until("the first batch is sent", || writes.load(Ordering::SeqCst) == 1);
+        for signal in signals {
+            // SAFETY: The child has not been reaped, so its PID is still valid.
+            unsafe { libc::kill(process.0.id() as i32, *signal) };
+            wait_until("the signal is handled", || *signal == SIGKILL || !read("log").is_empty());
+        }
+        if let Some(status) = status {
+            respond.send(status).expect("the mock has ended");
+        }
+        assert!(!process.0.wait().expect("failed to wait").success());
+        drop(respond);
+
+        let run = Run::of(import_command(&address, directory.path()).arg("-resume"));
+        let actual = (writes.load(Ordering::SeqCst), read("rejects").matches("#? m v=1\n").count());
+        assert_eq!(actual, expected, "{signals:?} {status:?}: {}", read("log"));
+        if expected.1 > 0 {
+            run.fails_with("lines 1 to 5000: not sent again");
+        } else {
+            run.succeeds();
+        }
+    }
+}
+
+#[test]
+fn resumed_import_keeps_its_precision() {
+    let node = node_with(&[POINT]);
+    let (path, resume_path) = (node.data_root().join("file"), node.data_root().join("file.resume"));
+    let stop = |hour| {
+        let text = [b"m v=1 1\n# \xff\n", format!("m v={hour} {hour}\n").as_bytes()].concat();
+        assert!(import_file(&node, text, "-database d").err.contains("continue after line 1"));
+    };
+    stop(2);
+    assert!(import(&node, &path, &["-resume", "-raw", "-precision", "s"]).err.contains("another -precision"));
+    assert_counts(&import(&node, &path, &["-resume", "-raw"]), 2, 0);
+
+    // The resume file of 0.2.0 has no precision.
+    stop(3);
+    let saved = fs::read(&resume_path).expect("failed to read the resume file");
+    let mut saved: serde_json::Map<_, _> = serde_json::from_slice(&saved).expect("invalid JSON");
+    saved.retain(|key, _| !["precision", "newdb", "in_doubt_offset"].contains(&key.as_str()));
+    fs::write(&resume_path, serde_json::Value::Object(saved).to_string()).expect("failed to write");
+    assert_counts(&import(&node, &path, &["-resume", "-raw", "-precision", "h"]), 2, 0);
+    assert_points(&node, "d", &[POINT, "m v=2 2", "m v=3 3"]);
+}
+
+#[test]
+fn damaged_gzip_is_imported_up_to_its_last_whole_line() {
+    let node = node_with(&[POINT]);
+    let mut gzip = GzEncoder::new(Vec::new(), flate2::Compression::none());
+    gzip.write_all(b"m v=2 2\nm v=3 33\n").expect("failed to compress");
+    gzip.flush().expect("failed to compress");
+    let whole = gzip.finish().expect("failed to compress");
+    let cut = whole.windows(3).position(|bytes| bytes == b"33\n").expect("the text is compressed") + 1;
+    for (content, expected) in [
+        (whole[..cut].to_vec(), &[POINT, "m v=2 2"][..]),
+        ([&whole[..], &[0; 512]].concat(), &[POINT, "m v=2 2", "m v=3 33"]),
+    ] {
+        let run = import_file(&node, content, "-database d");
+        assert!(run.status == 1 && run.err.contains("failed to read"), "{}", run.err);
+        assert_points(&node, "d", expected);
     }
 }
