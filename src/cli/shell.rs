@@ -1,5 +1,6 @@
 //! The command line of `tidemark`: the flags of InfluxDB's `influx`, and a few more.
 
+use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser};
 
 pub use crate::go_flags::Error;
@@ -12,8 +13,8 @@ tidemark -database metrics -execute 'SELECT * FROM cpu' -format json -pretty
 # Start an interactive session that uses this database.
 tidemark -database metrics -host localhost -port 8086";
 
-// For text flags, an empty value is the same as an absent flag. The shell validates `-format`, `-precision`
-// and `-consistency` itself, as `influx` does.
+// For text flags other than `-newdb`, an empty value is the same as an absent flag. The shell validates
+// `-format`, `-precision` and `-consistency` itself, as `influx` does.
 
 /// The shell of the Tidemark time-series database.
 ///
@@ -107,6 +108,10 @@ pub struct Flags {
 pub fn parse(arguments: &[String]) -> Result<Flags, Error> {
     let matches = go_flags::parse(&Flags::command(), None, arguments, &[])?;
     let flags = Flags::from_arg_matches(&matches).map_err(|error| Error::Flag(error.kind().to_string()))?;
+    // An unset variable in a script must not send the points to the database that the file names.
+    if flags.newdb.is_empty() && matches.value_source("newdb") == Some(ValueSource::CommandLine) {
+        return Err(Error::Flag("invalid value \"\" for flag -newdb: the name is empty".to_owned()));
+    }
     let language = redact(&flags.query_type);
     let reason = match language {
         "influxql" => return Ok(flags),

@@ -1,10 +1,13 @@
 //! Keeps an import in the database that the user has named.
 //!
-//! With `-database` or `-newdb`, a file may name only one database, and `-newdb` replaces that name. Without
-//! them, the file decides.
+//! With `-newdb`, a file may name only one database, whose name is replaced. With `-database` alone, it may
+//! create things in other databases, but not write points, drop or alter there. Without either, the file
+//! decides.
+
+use std::collections::HashSet;
 
 use tidemark_cli::shell::Flags;
-use tidemark_influxql::{Parameters, Statement, parse_query};
+use tidemark_influxql::{CreateDatabase, CreateRetentionPolicy, Parameters, Statement, parse_query};
 
 use super::heading::{Content, Heading, Section};
 use super::lines::{Lines, physical_lines};
@@ -14,17 +17,20 @@ use crate::statement;
 /// The error is the rest of a sentence that starts with "line N".
 type Result<T = ()> = std::result::Result<T, String>;
 
+#[derive(Default)]
 pub(crate) struct Destination {
     /// The flags, which are empty if absent.
     database: String,
     newdb: String,
     /// The first database that the file has named.
     named: Option<String>,
+    /// The databases that the file creates, or creates policies in.
+    created: HashSet<String>,
 }
 
 impl Destination {
     pub(crate) fn new(flags: &Flags) -> Self {
-        Self { database: flags.database.clone(), newdb: flags.newdb.clone(), named: None }
+        Self { database: flags.database.clone(), newdb: flags.newdb.clone(), ..Self::default() }
     }
 
     /// Returns the database that the user has named, or an empty string.
@@ -68,17 +74,18 @@ impl Destination {
             return Ok(self.name().to_owned());
         }
         match &self.named {
-            Some(first) if first != name => {
+            Some(first) if first != name && !self.newdb.is_empty() => {
                 return Err(format!(
-                    "names a second database, {name:?} after {first:?}: import the file without -database \
-                     and -newdb, or export one database at a time"
+                    "names a second database, {name:?} after {first:?}: -newdb needs a file with one \
+                     database, so export one at a time"
                 ));
             }
             // The rejects of a redirected import name the new database.
-            None if !self.database.is_empty() && name != self.database && name != self.newdb => {
+            _ if !self.database.is_empty() && name != self.database && name != self.newdb => {
                 return Err(format!(
-                    "names the database {name:?}, but -database is {:?}: omit -database, and use -newdb if \
-                     the file should go to another database than {name:?}",
+                    "names the database {name:?}, but -database is {:?}: to import where the file says, \
+                     omit -database and put `# CONTEXT-DATABASE: name` above any points that lack it; to \
+                     redirect the file, use -newdb instead",
                     self.database
                 ));
             }
@@ -98,6 +105,14 @@ impl Destination {
         let Some(mut statement) = parsed else { return Ok(text.to_owned()) };
         let is_redirected = !self.newdb.is_empty();
         match &mut statement {
+            Statement::CreateDatabase(CreateDatabase { name: database, .. })
+            | Statement::CreateRetentionPolicy(CreateRetentionPolicy { database, .. })
+                if !is_redirected =>
+            {
+                _ = self.created.insert(database.clone())
+            }
+            // This completes a definition. It is skipped if the policy existed before the import.
+            Statement::AlterRetentionPolicy(alter) if self.created.contains(&alter.database) => {}
             Statement::CreateDatabase(create) => create.name = self.database(&create.name)?,
             Statement::CreateRetentionPolicy(create) => create.database = self.database(&create.database)?,
             Statement::AlterRetentionPolicy(alter) => alter.database = self.database(&alter.database)?,
@@ -110,12 +125,9 @@ impl Destination {
                             database or a retention policy: remove it from the file"
                     .to_owned());
             }
-            Statement::CreateContinuousQuery(create) => _ = self.database(&create.database)?,
-            Statement::CreateSubscription(create) => _ = self.database(&create.database)?,
             Statement::RenameDatabase { name: database, .. }
             | Statement::DropContinuousQuery { database, .. }
             | Statement::DropSubscription { database, .. }
-            | Statement::Grant { database, .. }
             | Statement::Revoke { database, .. } => _ = self.database(database)?,
             Statement::Select(select) => {
                 if let Some(database) = select.target.as_ref().and_then(|it| it.measurement.database.as_ref())
@@ -136,7 +148,8 @@ mod tests {
     #[test]
     fn statements_stay_in_the_named_database() {
         let check = |database: &str, newdb: &str, line: &str, expected: &str| {
-            let mut destination = Destination { database: database.into(), newdb: newdb.into(), named: None };
+            let mut destination =
+                Destination { database: database.into(), newdb: newdb.into(), ..Destination::default() };
             let actual = destination.statements(line).map_or_else(|error| error, |all| all.join("; "));
             assert!(actual.starts_with(expected), "{line}: {actual}");
         };
@@ -145,9 +158,10 @@ mod tests {
         check("", "", "create database a; drop database b", "create database a; drop database b");
         check("a", "", "CREATE USER u WITH PASSWORD 'p'", "CREATE USER u WITH PASSWORD 'p'");
         check("a", "", query, query);
-        check("b", "", query, "names the database \"a\"");
+        check("b", "", query, query);
+        check("a", "", "ALTER RETENTION POLICY p ON b DEFAULT", "names the database \"b\"");
         check("a", "", "SELECT v INTO b..m FROM a..m", "names the database \"b\"");
-        check("a", "", "CREATE DATABASE a; DROP DATABASE b", "names a second database");
+        check("a", "", "CREATE DATABASE a; DROP DATABASE b", "names the database \"b\"");
         check("", "n", "CREATE DATABASE a; CREATE DATABASE n", "names a second database");
         check("", "n", query, "has a statement that -newdb cannot redirect");
         check("a", "n m", "drop retention policy a on a", "DROP RETENTION POLICY a ON \"n m\"");

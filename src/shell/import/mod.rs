@@ -71,6 +71,8 @@ struct Import<'a> {
     is_resumable: bool,
     batch: Batch,
     statements: StatementRunner,
+    /// True until the first point with `-newdb`. Its database is created then, unless the file has done so.
+    may_lack_database: bool,
     section: Section,
     /// True if lines that are not valid UTF-8 are accepted (`-raw`).
     is_raw: bool,
@@ -170,6 +172,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         is_resumable: flags.resume,
         batch: Batch::default(),
         statements: StatementRunner::default(),
+        may_lack_database: !flags.newdb.is_empty(),
         is_raw: flags.raw,
         started: Instant::now(),
         last_write: Instant::now(),
@@ -296,6 +299,10 @@ impl Import<'_> {
                 place.first_line
             ));
         }
+        if std::mem::take(&mut self.may_lack_database) {
+            let outcome = self.statements.create_missing(self.connection, &self.target.database);
+            self.record_outcome(place.first_line, outcome.map_err(|failure| failure.to_string())?);
+        }
         if kind == LineKind::Terminated {
             self.batch.add(line, place);
             return Ok(());
@@ -351,7 +358,9 @@ impl Import<'_> {
     fn record_outcome(&mut self, line: u64, outcome: Outcome) {
         match outcome {
             Outcome::Succeeded => {}
-            Outcome::Skipped(note) => self.warn(&format!("note: line {line}: {note}")),
+            Outcome::Skipped(note) | Outcome::Dropped(note) => {
+                self.warn(&format!("note: line {line}: {note}"))
+            }
             Outcome::Failed(error) => {
                 self.position.failed_commands += 1;
                 self.warn(&format!("error: line {line}: {error}"));

@@ -2,11 +2,14 @@
 //!
 //! An export contains statements that set the duration of each retention policy and choose the default
 //! policy. In a database that already exists, a shorter duration would expire existing data, and a new
-//! default would hide it from queries. Those changes are therefore skipped.
+//! default would hide it from queries. Those changes are therefore skipped. `DROP` and `RENAME`, which no
+//! export contains, run as written.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 
-use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
+use tidemark_influxql::{
+    CreateDatabase, CreateRetentionPolicy, Parameters, Statement, parse_query, quote_ident,
+};
 
 use crate::connection::{Connection, QueryRequest, RequestError};
 use crate::response::{QueryResponse, value_to_string};
@@ -16,6 +19,8 @@ pub(crate) enum Outcome {
     Succeeded,
     /// The statement was skipped, fully or partly, to preserve existing state. Holds the explanation.
     Skipped(String),
+    /// The statement has dropped a database or policy that the import did not create. Holds the explanation.
+    Dropped(String),
     Failed(String),
 }
 
@@ -42,27 +47,17 @@ impl StatementRunner {
                 self.existing_policies.retain(|database, _| database != name && database != new_name);
                 return execute(connection, text);
             }
-            Statement::RenameRetentionPolicy { database: name, .. } | Statement::DropDatabase { name } => {
+            Statement::RenameRetentionPolicy { database: name, .. } => {
                 self.existing_policies.remove(name);
                 return execute(connection, text);
             }
+            Statement::DropDatabase { name } => return self.run_drop(connection, text, name, None),
             Statement::DropRetentionPolicy { database, name } => {
-                // Update the cached list instead of fetching it again. A new list would include the policies
-                // that this import created, and they would then count as preexisting.
-                let outcome = execute(connection, text)?;
-                if let (Outcome::Succeeded, Some(Ok(existing))) =
-                    (&outcome, self.existing_policies.get_mut(database))
-                {
-                    existing.retain(|policy| policy != name);
-                }
-                return Ok(outcome);
+                return self.run_drop(connection, text, database, Some(name));
             }
             _ => return execute(connection, text),
         };
-        if !self.existing_policies.contains_key(database) {
-            self.existing_policies.insert(database.clone(), list_policies(connection, database)?);
-        }
-        let existing = match (&self.existing_policies[database], statement) {
+        let existing = match (&*self.existing(connection, database)?, statement) {
             (Ok(existing), _) => existing,
             // A user with only write privileges can neither list nor change the policies.
             (Err(_), _) if is_database_visible(connection, database)? => {
@@ -79,7 +74,11 @@ impl StatementRunner {
             Statement::CreateRetentionPolicy(create) => (&create.name, &mut create.default),
             Statement::AlterRetentionPolicy(alter) => (&alter.name, &mut alter.default),
             _ => {
-                return Ok(match execute(connection, text)? {
+                let mut outcome = execute(connection, text)?;
+                if let (Outcome::Failed(_), Statement::CreateDatabase(create)) = (&outcome, statement) {
+                    outcome = add_named_policy(connection, create)?.unwrap_or(outcome);
+                }
+                return Ok(match outcome {
                     Outcome::Failed(error) if !existing.is_empty() => {
                         Outcome::Skipped(format!("database {database} already exists: {error}"))
                     }
@@ -107,6 +106,85 @@ impl StatementRunner {
             "database {database} already exists, so its default policy is not changed by: {text}"
         )))
     }
+
+    /// Creates a database unless it exists.
+    pub(crate) fn create_missing(
+        &mut self,
+        connection: &Connection,
+        database: &str,
+    ) -> Result<Outcome, RequestError> {
+        if is_database_visible(connection, database)? {
+            return Ok(Outcome::Succeeded);
+        }
+        self.run(connection, &format!("CREATE DATABASE {}", quote_ident(database)))
+    }
+
+    /// Returns the policies that a database had before the import. They are listed only once, because a later
+    /// list would include those that this import created.
+    fn existing(
+        &mut self,
+        connection: &Connection,
+        database: &str,
+    ) -> Result<&mut Result<Vec<String>, String>, RequestError> {
+        Ok(match self.existing_policies.entry(database.to_owned()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(list_policies(connection, database)?),
+        })
+    }
+
+    /// Runs a statement that drops `policy`, or else all of `database`.
+    fn run_drop(
+        &mut self,
+        connection: &Connection,
+        text: &str,
+        database: &str,
+        policy: Option<&str>,
+    ) -> Result<Outcome, RequestError> {
+        let existing = self.existing(connection, database)?;
+        let outcome = execute(connection, text)?;
+        if !matches!(outcome, Outcome::Succeeded) {
+            return Ok(outcome);
+        }
+        if let Ok(names) = existing {
+            let count = names.len();
+            names.retain(|name| policy.is_some_and(|policy| policy != name));
+            if names.len() == count {
+                return Ok(outcome);
+            }
+        }
+        Ok(Outcome::Dropped(format!("data from before the import is deleted by: {text}")))
+    }
+}
+
+/// Adds the policy of a `CREATE DATABASE` to a database that lacks it, but never as the default. An export of
+/// InfluxDB has one such statement for each policy. Returns `None` if there is nothing to add.
+fn add_named_policy(
+    connection: &Connection,
+    create: &CreateDatabase,
+) -> Result<Option<Outcome>, RequestError> {
+    /// The column of `replicaN` in `SHOW RETENTION POLICIES`. The last one is `default`.
+    const REPLICATION_COLUMN: usize = 3;
+    let Some(options) = &create.retention_policy else { return Ok(None) };
+    let Some(name) = &options.name else { return Ok(None) };
+    let show = format!("SHOW RETENTION POLICIES ON {}", quote_ident(&create.name));
+    let Ok(policies) = query(connection, &show)? else { return Ok(None) };
+    if first_column(&policies).contains(name) {
+        return Ok(None);
+    }
+    let default = policies.rows().find(|row| row.last().is_some_and(|it| value_to_string(it) == "true"));
+    let model = default.or_else(|| policies.rows().next());
+    let inherited = model.and_then(|row| value_to_string(row.get(REPLICATION_COLUMN)?).parse().ok());
+    let Some(replication) = options.replication.or(inherited) else { return Ok(None) };
+    let statement = CreateRetentionPolicy {
+        name: name.clone(),
+        database: create.name.clone(),
+        duration: options.duration.unwrap_or(0),
+        replication,
+        shard_duration: options.shard_duration,
+        default: false,
+        limits: options.limits,
+    };
+    execute(connection, &statement.to_string()).map(Some)
 }
 
 /// Returns the server's response, or its error message if it rejected the statement.

@@ -55,7 +55,11 @@ fn file_that_contradicts_the_flags_changes_nothing() {
         import_file(&node, &late, "-database scratch -rejects"),
         import_file(&node, gzip.finish().expect("failed to compress"), "-database scratch -resume"),
         import_file(&node, &late, "-newdb created"),
-        import_file(&node, "# DDL\nCREATE DATABASE created\n# DML\nm v=2 1\n", "-database scratch"),
+        import_file(
+            &node,
+            "CREATE DATABASE created\n# CONTEXT-DATABASE: created\nm v=2 1\n",
+            "-database scratch",
+        ),
         import_file(&node, "DROP DATABASE d\n", "-database scratch"),
         from_pipe("-"),
         from_pipe("/dev/stdin"),
@@ -367,5 +371,37 @@ fn damaged_gzip_is_imported_up_to_its_last_whole_line() {
         let run = import_file(&node, content, "-database d");
         assert!(run.status == 1 && run.err.contains("failed to read"), "{}", run.err);
         assert_points(&node, "d", expected);
+    }
+}
+
+#[test]
+fn newdb_needs_a_name_and_creates_its_database() {
+    let node = node_with(&[POINT]);
+    let run = import_file(&node, "# CONTEXT-DATABASE: d\nm v=2 1\n", "-newdb=");
+    assert!(run.status == 2 && run.err.contains("-newdb: the name is empty"), "{}", run.err);
+    assert_counts(&import_file(&node, "m v=2 1\n", "-newdb fresh"), 1, 0);
+    assert_points(&node, "fresh", &["m v=2 1"]);
+    assert_points(&node, "d", &[POINT]);
+}
+
+#[test]
+fn database_flag_allows_creating_other_databases() {
+    let node = node_with(&[POINT]);
+    let text = "# DDL\nCREATE DATABASE d\nCREATE DATABASE e\nALTER RETENTION POLICY autogen ON e DURATION 2d\n\
+                # DML\nm v=2 2\n";
+    assert_counts(&import_file(&node, text, "-database d"), 1, 0);
+    assert_points(&node, "d", &[POINT, "m v=2 2"]);
+    assert!(execute(&node, "SHOW RETENTION POLICIES ON e").contains("48h0m0s"));
+}
+
+#[test]
+fn dropping_existing_data_is_noted() {
+    let node = node_with(&[POINT]);
+    for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
+        let text = format!("{statement}\nCREATE DATABASE d WITH NAME autogen\nDROP DATABASE absent\n");
+        let run = import_file(&node, text, "");
+        assert_counts(&run, 0, 0);
+        assert!(run.err.contains(&format!("is deleted by: {statement}\n")), "{}", run.err);
+        assert!(!run.err.contains("absent"), "{}", run.err);
     }
 }
