@@ -2,7 +2,7 @@
 
 use tidemark_influxql::{Parameters, parse_query};
 
-use super::lines::is_point;
+use super::lines::{is_point, resembles_point};
 
 /// The meaning of a line.
 pub(crate) enum Content {
@@ -39,7 +39,7 @@ impl Section {
             return Content::Point;
         }
         let is_valid = parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok();
-        if !is_valid && is_point(line) {
+        if !is_valid && (is_point(line) || !self.has_statements && resembles_point(line)) {
             self.is_dml = true;
             return Content::Point;
         }

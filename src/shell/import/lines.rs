@@ -1,7 +1,8 @@
 //! Splits a file into logical lines as the server does. A string field can span several physical lines.
 //!
 //! An unterminated quote must not consume the rest of the file. Several physical lines are therefore joined
-//! only if they form a valid point. Otherwise the first one is returned alone, and reading continues with the
+//! only if they form a valid point, or their quotes enclose whole field values, so that the text of an invalid
+//! point is not taken for points. Otherwise the first one is returned alone, and reading continues with the
 //! second.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
@@ -66,7 +67,7 @@ impl Lines {
             return Ok(Some(LineKind::Terminated));
         }
         let (end, kind) = match self.end_of_line()? {
-            Some(end) if end == first || is_point(&self.pending()[..end]) => (end, LineKind::Terminated),
+            Some(end) if end == first || is_one_line(&self.pending()[..end]) => (end, LineKind::Terminated),
             _ => (first, LineKind::Unterminated),
         };
         self.consume(end, line);
@@ -131,6 +132,38 @@ fn may_close_string(line: &[u8]) -> bool {
         at = (at + 2).min(line.len());
     }
     true
+}
+
+/// Returns whether several physical lines belong together.
+fn is_one_line(text: &[u8]) -> bool {
+    has_paired_quotes(text.trim_ascii()) || is_point(text)
+}
+
+/// Returns whether each quote after the series key starts or ends a field value, and only those values
+/// contain newlines.
+fn has_paired_quotes(text: &[u8]) -> bool {
+    let (mut is_in_fields, mut is_quoted, mut at) = (false, false, 0);
+    while let Some(byte) = text.get(at) {
+        let next = text.get(at + 1);
+        match byte {
+            b'\\' if is_quoted || next != Some(&b'\n') => at += 1,
+            b'\n' if !is_quoted => return false,
+            b' ' => is_in_fields = true,
+            b'"' if is_quoted && matches!(next, None | Some(b',' | b' ')) => is_quoted = false,
+            b'"' if is_in_fields && !is_quoted && text[at - 1] == b'=' => is_quoted = true,
+            b'"' if is_in_fields => return false,
+            _ => {}
+        }
+        at += 1;
+    }
+    !is_quoted
+}
+
+/// Returns whether `line` starts like a point, valid or not: with a series key, a field key and a value.
+pub(crate) fn resembles_point(line: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(line).replace("\\ ", "_");
+    let field = text.split_ascii_whitespace().nth(1).and_then(|word| word.split_once('='));
+    field.is_some_and(|(key, value)| !key.is_empty() && !key.contains(['"', ',']) && !value.is_empty())
 }
 
 /// Returns the number of physical lines in a logical line.

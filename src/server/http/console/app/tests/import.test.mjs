@@ -97,7 +97,8 @@ for (const { name, before, rejected, refusal, expect, ...file } of CASES)
       await prepare(before)
       const text = await importFile(fileContents(file))
       for (const [q, expected] of Object.entries(expect)) assert.deepEqual(await rows(q), expected, q)
-      const summary = rejected ? `\n${rejected.toLocaleString('en')} lines rejected` : 'Imported data.txt'
+      const count = `${rejected?.toLocaleString('en')} ${rejected === 1 ? 'line' : 'lines'}`
+      const summary = rejected ? `\n${count} rejected` : 'Imported data.txt'
       assert.ok(text.includes(refusal ?? summary), text)
     }),
   )

@@ -1,7 +1,8 @@
 // Splits text into logical lines as the shell does. A string field can span several physical lines.
 //
 // An unterminated quote must not consume the rest of the file. Several physical lines are therefore joined
-// only if they form a point. Otherwise the first one is returned alone.
+// only if they form a point, or their quotes enclose whole field values, so that the text of an invalid point
+// is not taken for points. Otherwise the first one is returned alone.
 
 export type Line = {
   /** The line without its terminator and leading byte order marks. */
@@ -30,13 +31,21 @@ const POINT = new RegExp(
   'y',
 )
 
-function matchPoint(text: string, at = 0) {
-  POINT.lastIndex = at
-  return POINT.exec(text)
+/** Matches a line, valid or not, in which each quote after the series key starts or ends a field value. */
+const PAIRED_QUOTES = new RegExp(
+  String.raw`[ \t]*(?![ \t])(?:\\[^\n]|[^\\ \n])+ (?:=${STRING}(?![^, \r\n])|\\[^\n]|[^"\\\n])*?(?=\r*(?:\n|$))`,
+  'y',
+)
+
+function match(pattern: RegExp, text: string, at = 0) {
+  pattern.lastIndex = at
+  return pattern.exec(text)
 }
 
-export const isPoint = (text: string) => matchPoint(text) !== null
-export const timestampOf = (text: string): string | undefined => matchPoint(text)?.[1]
+export const isPoint = (text: string) => match(POINT, text) !== null
+/** Returns whether a line starts like a point, valid or not: with a series key, a field key and a value. */
+export const resemblesPoint = (text: string) => /^\s*\S+\s+[^\s=",]+=\S/.test(text.replaceAll('\\ ', '_'))
+export const timestampOf = (text: string): string | undefined => match(POINT, text)?.[1]
 export const isBlankOrComment = (text: string) => /^[ \t\r\f]*(?:#|$)/.test(text)
 
 /** Returns whether the server would read past the end of a physical line. See its `LineEndScanner`. */
@@ -68,12 +77,13 @@ export async function* readLines(blocks: AsyncIterable<string>): AsyncGenerator<
       const line = { text: pending.slice(at, end), number: number++, isUnterminated: false }
       while (line.text.endsWith('\r')) line.text = line.text.slice(0, -1)
       if (!isBlankOrComment(line.text) && isOpen(line.text)) {
-        const point = matchPoint(pending, at)?.[0]
+        const point = (match(POINT, pending, at) ?? match(PAIRED_QUOTES, pending, at))?.[0]
         if (point?.includes('\n') && point.length <= JOINED_CHARS_MAX) {
           line.text = point
           number += point.split('\n').length - 1
           end = endOfPhysicalLine(pending, at + point.length)
-        } else line.isUnterminated = true
+        }
+        line.isUnterminated = isOpen(line.text)
       }
       lines.push(line)
       at = end + 1

@@ -32,7 +32,7 @@ export class Import {
     private precision: string,
   ) {}
 
-  /** Throws at the first error that is not about a line or a statement. */
+  /** Throws at the first error that is not about a line, its destination or a statement. */
   async run(onProgress: (bytesRead: number) => void) {
     const { file, selected, creations } = this.plan
     for (const statement of creations) await this.runStatement(statement)
@@ -72,6 +72,9 @@ export class Import {
         .json()
         .catch(() => ({}))
       const { message } = await responseError(response)
+      // The lines for other databases and policies can still be written.
+      if ([403, 404].includes(status) || message.startsWith('retention policy not found'))
+        return this.reject(message, lines.length, lines[0].number)
       if (status === 400) return this.countRejected(batch, report, message)
       if (status === 413 && lines.length === 1) return this.reject(message, 1, lines[0].number)
       mayBeStored ||= report.may_be_stored ?? (status === 413 || status >= 500)

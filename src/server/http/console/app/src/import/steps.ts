@@ -1,7 +1,7 @@
 // Turns the lines of a file into statements and batches. The headings `# DDL`, `# DML` and `# CONTEXT-…` mean
 // what they do in the shell.
-import { parseQuery } from '../api'
-import { type Line, isBlankOrComment, isPoint, readLines } from './lines'
+import { ApiError, parseQuery } from '../api'
+import { type Line, isBlankOrComment, isPoint, readLines, resemblesPoint } from './lines'
 import { FileError } from './source'
 import { type Statement, parseStatements } from './statements'
 
@@ -36,9 +36,13 @@ export async function* readSteps(blocks: AsyncIterable<string>, selected: Target
         if (!name && !context) continue
         yield* flush()
         section = name?.toUpperCase() === 'DDL' ? 'statements' : 'points'
-        if (context?.toUpperCase() === 'DATABASE') db = value.trim()
+        if (context?.toUpperCase() === 'DATABASE') db = value.trim() || selected.db
         else if (context) namedPolicy = value.trim()
-      } else if (section === 'points' || isPoint(line.text)) {
+      } else if (
+        section === 'points' ||
+        isPoint(line.text) ||
+        (section === 'unknown' && (await isInvalidPoint(line)))
+      ) {
         section = 'points'
         // Send an unterminated line alone, so that it cannot consume other lines.
         if (line.isUnterminated) yield* flush()
@@ -46,7 +50,6 @@ export async function* readSteps(blocks: AsyncIterable<string>, selected: Target
         chars += line.text.length
         if (line.isUnterminated || lines.length >= BATCH_LINES || chars >= BATCH_CHARS) yield* flush()
       } else {
-        if (section === 'unknown') await checkIsStatement(line)
         section = 'statements'
         yield* parseStatements(line.text)
       }
@@ -54,14 +57,21 @@ export async function* readSteps(blocks: AsyncIterable<string>, selected: Target
   yield* flush()
 }
 
-/** Checks the first line of a file without headings. If it is no statement, the file has another format. */
-async function checkIsStatement({ text, number }: Line) {
-  await parseQuery(text, {}).catch(error => {
-    if (![400, 413].includes(error.status)) throw error
-    const format = /^\s*[{[]/.test(text) ? 'JSON' : !text.includes('=') && /[,;\t]/.test(text) ? 'CSV' : ''
-    throw new FileError(
-      `Line ${number} is neither line protocol nor an InfluxQL statement.` +
-        (format && ` If the file is ${format}, convert it to line protocol first.`),
-    )
-  })
+/**
+ * Tells an invalid point from a statement in the first line of a file without headings. Throws if it is
+ * neither, because the file then has another format.
+ */
+async function isInvalidPoint({ text, number }: Line) {
+  try {
+    await parseQuery(text, {})
+    return false
+  } catch (error) {
+    if (!(error instanceof ApiError && [400, 413].includes(error.status))) throw error
+  }
+  if (resemblesPoint(text)) return true
+  const format = /^\s*[{[]/.test(text) ? 'JSON' : !text.includes('=') && /[,;\t]/.test(text) ? 'CSV' : ''
+  throw new FileError(
+    `Line ${number} is neither line protocol nor an InfluxQL statement.` +
+      (format && ` If the file is ${format}, convert it to line protocol first.`),
+  )
 }
