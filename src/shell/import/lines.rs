@@ -1,9 +1,9 @@
 //! Splits a file into logical lines as the server does. A string field can span several physical lines.
 //!
 //! An unterminated quote must not consume the rest of the file. Several physical lines are therefore joined
-//! only if they form a valid point, or their quotes enclose whole field values, so that the text of an invalid
-//! point is not taken for points. Otherwise the first one is returned alone, and reading continues with the
-//! second.
+//! only if they form a valid point, or their quotes enclose whole field values, so that the text of an
+//! invalid point is not taken for points. Otherwise the first one is returned alone, and reading continues
+//! with the second.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 

@@ -8,8 +8,8 @@
 //! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.
 //!
 //! Lines are sent in the order of the file, and never again once the server has acknowledged them. A request
-//! that cannot be repeated is in doubt from before it is sent until its outcome is known, and a resumed import
-//! reports such lines instead of sending them.
+//! that cannot be repeated is in doubt from before it is sent until its outcome is known, and a resumed
+//! import reports such lines instead of sending them.
 
 mod batch;
 mod delivery;

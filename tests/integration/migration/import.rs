@@ -5,9 +5,13 @@ use crate::tools::foreign_files::node_with_point;
 use crate::tools::shell::{ShellOutput, import, shell};
 
 fn import_text(node: &Node, text: &str) -> ShellOutput {
+    import_text_with(node, text, &["-database", "d"])
+}
+
+fn import_text_with(node: &Node, text: &str, flags: &[&str]) -> ShellOutput {
     let path = node.data_root().join("import");
     std::fs::write(&path, text).expect("failed to write the import file");
-    import(node, &path, &[])
+    import(node, &path, flags)
 }
 
 #[test]
@@ -57,9 +61,10 @@ fn import_sets_policies_only_on_new_databases() {
 fn context_comment_after_byte_order_mark_is_recognized() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
-    let run = import_text(
+    let run = import_text_with(
         &node,
         "\u{feff}# CONTEXT-DATABASE: d\nm v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n",
+        &[],
     );
     assert_eq!(run.status, 0, "{}", run.err);
     assert!(node.client().query("e", "SELECT v FROM m").contains("[[3,3]]"));
@@ -68,11 +73,12 @@ fn context_comment_after_byte_order_mark_is_recognized() {
 #[test]
 fn import_can_replace_default_policy_of_new_database() {
     let node = node_with_point();
-    let run = import_text(
+    let run = import_text_with(
         &node,
         "CREATE DATABASE e\nCREATE RETENTION POLICY p ON e DURATION 48h REPLICATION 1\n\
          DROP RETENTION POLICY autogen ON e\nALTER RETENTION POLICY p ON e DEFAULT\n\
          # CONTEXT-DATABASE: e\nm v=1\n",
+        &[],
     );
     assert_eq!((run.status, run.err.as_str()), (0, ""));
 }

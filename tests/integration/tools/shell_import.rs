@@ -387,11 +387,11 @@ fn newdb_needs_a_name_and_creates_its_database() {
 #[test]
 fn database_flag_allows_creating_other_databases() {
     let node = node_with(&[POINT]);
-    let text = "# DDL\nCREATE DATABASE d\nCREATE DATABASE e\nALTER RETENTION POLICY autogen ON e DURATION 2d\n\
+    let text = "# DDL\nCREATE DATABASE d\nCREATE DATABASE e\nALTER RETENTION POLICY autogen ON e DURATION 9d\n\
                 # DML\nm v=2 2\n";
     assert_counts(&import_file(&node, text, "-database d"), 1, 0);
     assert_points(&node, "d", &[POINT, "m v=2 2"]);
-    assert!(execute(&node, "SHOW RETENTION POLICIES ON e").contains("48h0m0s"));
+    assert!(execute(&node, "SHOW RETENTION POLICIES ON e").contains("216h0m0s"));
 }
 
 #[test]
