@@ -22,8 +22,7 @@ use crate::repository::Repository;
 use crate::repository::scope::{Scope, groups, policies};
 use crate::repository::snapshot::Snapshot;
 
-/// Runs the backup. Returns whether it is complete and the repository has no known corruption. If the
-/// clocks disagree, it saves the snapshot and then fails.
+/// Runs the backup. Returns whether it is complete and the repository has no known corruption.
 pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (started, scope) = (Instant::now(), requested_scope(args)?);
     let rate = Size::deserialize(Value::from(if args.rate.is_empty() { "0" } else { &args.rate }));
@@ -76,6 +75,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
 
     let previous = if args.portable { portable::last_time(&args.dir) } else { audit.last_time };
     let (time, skew) = snapshot_time(server.now_ns(), ServerClock::local().now_ns(), previous);
+    skew.iter().for_each(|skew| errln!("note: {skew}"));
     let source = server.connection.target().address.url();
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks(), loss };
@@ -95,7 +95,6 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         );
     } else if is_complete
         && is_sound
-        && skew.is_none()
         && snapshot.scope.time == TimeRange::ALL
         && let Err(error) = server.record_backup()
     {
@@ -113,7 +112,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         format_size(downloaded),
         format_duration(started.elapsed())
     );
-    skew.map_or(Ok(is_complete && is_sound), Err)
+    Ok(is_complete && is_sound)
 }
 
 fn requested_scope(args: &BackupArgs) -> Result<Scope> {

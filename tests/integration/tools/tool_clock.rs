@@ -75,10 +75,14 @@ fn later_backup_is_the_newer_one() {
     let (node, host) = node_with_recent_point();
     for (format, database) in [("-portable", "e"), ("", "f")] {
         let repository = Repository::new();
-        run_ahead(365, &repository, &format!("backup -host {host} {format}")).fails_with("clock shows");
+        run_ahead(365, &repository, &format!("backup -host {host} {format}"))
+            .succeeds()
+            .prints("clock shows");
         execute(&node, &format!("CREATE DATABASE {database}"));
         write(&node, database, &["m v=1 1"]);
-        run_ahead(-365, &repository, &format!("backup -host {host} {format}")).fails_with("clock shows");
+        run_ahead(-365, &repository, &format!("backup -host {host} {format}"))
+            .succeeds()
+            .prints("clock shows");
         execute(&node, &format!("DROP DATABASE {database}"));
         repository.restore(&node, "").succeeds();
         assert_eq!(points(&node, database), ["m v=1 1"], "{format}");
