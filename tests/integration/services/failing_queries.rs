@@ -76,17 +76,46 @@ fn conflict_in_every_window_does_not_delay_a_long_backlog() {
     assert_eq!(windows(&client, "long.b").len(), 3_500);
 }
 
-#[test]
-fn retry_does_not_replace_results_whose_points_have_expired() {
-    let node = node_with_conflict(MANUAL_RUNS, "1m");
+/// Runs `select` over four hours with a point each in `b`, and with `a` as a number and then as a string.
+/// Then lets the first two hours expire. Returns the node and the window's start in minutes.
+fn fail_and_expire(select: &str, target: &str) -> (Node, i64) {
+    let node = Node::start(&format!("{MANUAL_RUNS}\n[retention]\ncheck-interval = \"100ms\"\n"));
     let client = node.client();
+    client.query("", "CREATE DATABASE db WITH SHARD DURATION 1h");
+    client.query("", "CREATE RETENTION POLICY long ON db DURATION INF REPLICATION 1 SHARD DURATION 9000w");
+    assert_eq!(client.write("db=db&rp=long", target).status, 204);
+    create_query(&client, select);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is before 1970").as_nanos() as i64;
-    let minute = now / MINUTE - 300;
-    client.write("db=db", &format!("a v=1 {0}\nb v=2 {0}\nb v=3 {1}", minute * MINUTE, minute * MINUTE + 1));
-    run_query_at(&client, "cq", (minute + 1) * MINUTE);
-    client.query("db", &format!("DELETE FROM autogen.b WHERE time = {}", minute * MINUTE));
-    client.query("", "ALTER RETENTION POLICY autogen ON db DURATION 1h SHARD DURATION 1h");
-    run_query_at(&client, "cq", now);
-    assert_eq!(windows(&client, "long.b"), [(minute, 5.0)]);
+    let start = (now / MINUTE / 240 - 2) * 240;
+    let time = |hour: i64| (start + 60 * hour) * MINUTE;
+    let mut lines = String::from_iter((0..4).map(|hour| format!("b v=1 {}\n", time(hour))));
+    lines += &format!("a v=1 {}\na v=\"on\" {}", time(2), time(3));
+    assert_eq!(client.write("db=db", &lines).status, 204);
+    run_query_at(&client, "cq", time(4));
+    assert_eq!(windows(&client, "long.b"), [(start, 4.0)]);
+    let minutes = now / MINUTE - start - 150;
+    client.query("", &format!("ALTER RETENTION POLICY autogen ON db DURATION {minutes}m"));
+    wait_until("two hours have expired", || windows(&client, "b").len() == 2);
+    assert!(problems(&client).contains(KIND));
+    (node, start)
+}
+
+#[test]
+fn retry_after_a_skipped_measurement_keeps_results_whose_points_have_expired() {
+    let select = "SELECT count(*) INTO long.:MEASUREMENT FROM /.*/ GROUP BY time(4h), h AS host";
+    let (node, start) = fail_and_expire(select, "other v=1 0");
+    run_query_at(&node.client(), "cq", 0);
+    assert_eq!(windows(&node.client(), "long.b"), [(start, 4.0)]);
+}
+
+#[test]
+fn retry_of_a_partly_expired_window_adds_only_the_missing_results() {
+    let select = "SELECT sum(v) INTO long.:MEASUREMENT FROM /.*/ GROUP BY time(4h)";
+    let (node, start) = fail_and_expire(select, "a sum=true 0");
+    let client = node.client();
+    client.query("db", "DELETE FROM long.a");
+    run_query_at(&client, "cq", 0);
+    assert_eq!(windows(&client, "long.a"), [(start, 1.0)]);
+    assert_eq!(windows(&client, "long.b"), [(start, 4.0)]);
     assert!(!problems(&client).contains(KIND));
 }

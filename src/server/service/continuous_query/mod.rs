@@ -20,6 +20,9 @@
 //! deleted shard group. A row that reaches a replica late, or again, must also be newer than every delete
 //! that affects the window ([`progress`]).
 //!
+//! A scheduled window is retried until a statement succeeds. Any attempt may have stored results, so once
+//! source data may have expired, a retry only adds the results that the target lacks.
+//!
 //! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
 //! ranges that the leader has not collected. A scheduled window is not lost this way, unless its source data
 //! starts to expire before a new leader has computed it.
@@ -48,6 +51,7 @@ use tidemark_runtime::Priority;
 use crate::cores::service_problems::{RaisedProblem, ServiceProblem};
 use crate::cores::{Cores, Now, counters};
 use crate::statement::executor::Executor;
+use crate::write::late_points::TimeRangeSet;
 use crate::write::{WriteBackend, Writer};
 pub(crate) use catch_up::validate;
 use late_reports::ReportCollector;
@@ -365,6 +369,9 @@ impl Service {
                     let newest = definition.range(run.max(definition.last_run(now)), now);
                     progress.schedule_run(definition.newest_part(newest, CATCH_UP_WINDOWS_MAX));
                     progress.last_run = Some(definition.last_run(now));
+                }
+                if std::mem::take(&mut progress.is_inherited) {
+                    progress.fresh_ranges = TimeRangeSet::default();
                 }
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
                 if let Some(RunRequest { time, .. }) = request {

@@ -20,6 +20,9 @@ use crate::write::versioned_ranges::VersionedRanges;
 /// The `last_run` value in the metadata for a query that has never run.
 const NEVER: i64 = i64::MIN;
 
+/// A shard group that expires within this time could be deleted while a statement runs.
+const EXPIRY_MARGIN_NS: i64 = 600_000_000_000;
+
 /// The progress of one continuous query.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
@@ -37,6 +40,11 @@ pub(super) struct Progress {
     /// data has expired, because otherwise a window as long as the retention period would never be computed.
     /// Not persisted.
     pub scheduled_ranges: TimeRangeSet,
+    /// The part of `scheduled_ranges` that no statement has tried since it became due. Only there may a
+    /// result be replaced from incomplete input. Not persisted.
+    pub fresh_ranges: TimeRangeSet,
+    /// Set until the first round of a new leader, whose predecessor may have tried the windows that are due.
+    pub is_inherited: bool,
     /// The range of the newest run, until it starts. Not persisted.
     pub due_run: Option<TimeRange>,
     /// The ranges of the pending runs that no later run has touched. Not persisted.
@@ -58,6 +66,7 @@ impl Progress {
             error: run.error.clone(),
             rewind: run.rewind.clone(),
             catch_up: run.catch_up.clone(),
+            is_inherited: true,
             ..Self::default()
         }
     }
@@ -97,12 +106,14 @@ impl Progress {
 
     pub(super) fn remove_computed(&mut self, range: TimeRange) {
         self.scheduled_ranges.remove(range);
+        self.fresh_ranges.remove(range);
         self.remove(range);
     }
 
     pub(super) fn schedule(&mut self, range: TimeRange) {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
+        self.fresh_ranges.add(range);
         self.pass.reopen(range);
         self.final_runs.retain(|run| self.pending_ranges.as_slice().contains(run) && !run.overlaps(&range));
     }
@@ -118,20 +129,41 @@ impl Progress {
         self.pass.record_success(step).as_slice().iter().for_each(|range| self.remove_computed(*range));
     }
 
-    /// Returns whether the windows of `step` have not been stored since they became due or were missed.
+    /// Returns whether the windows of `step` have not been tried since they became due or were missed.
     pub(super) fn is_first_attempt(&self, step: Step) -> bool {
         let covers = |range: &TimeRange| range.intersect(&step.finished) == step.finished;
         let has_not_failed = self.catch_up.as_ref().is_some_and(|catch_up| catch_up.failures == 0);
         !step.finished.is_empty()
-            && (self.scheduled_ranges.as_slice().iter().any(covers)
+            && (self.fresh_ranges.as_slice().iter().any(covers)
                 || has_not_failed && self.missed_ranges().iter().any(covers))
     }
 
-    /// Keeps the windows pending for the points that were dropped. A retry also replaces the stored results,
-    /// so like any recomputation, it must not read a window that has partly expired.
-    pub(super) fn record_partial_write(&mut self, step: Step) {
-        self.scheduled_ranges.remove(step.finished);
-        self.pass.record_failure(step);
+    /// Returns the scheduled windows in `range` that were tried before. However that ended, they may have
+    /// results.
+    pub(super) fn retried_ranges(&self, range: TimeRange) -> TimeRangeSet {
+        let mut retried = TimeRangeSet::default();
+        self.scheduled_ranges.as_slice().iter().for_each(|windows| retried.add(windows.intersect(&range)));
+        self.fresh_ranges.as_slice().iter().for_each(|windows| retried.remove(*windows));
+        retried
+    }
+
+    /// Returns the [retried](Self::retried_ranges) windows in `range` that may have lost points to retention.
+    pub(super) fn expired_retries(
+        &self,
+        range: TimeRange,
+        definition: &Definition,
+        meta: &ClusterMeta,
+        now: Now,
+    ) -> TimeRangeSet {
+        let mut expired = self.retried_ranges(range);
+        let mut whole = Self { pending_ranges: expired.clone(), ..Self::default() };
+        whole.remove_incomplete(definition, meta, |policy| {
+            // Points stay readable until their whole group has expired.
+            let cutoff = policy.retention_cutoff(now.possible.earliest.saturating_add(EXPIRY_MARGIN_NS));
+            policy.group_at(cutoff).map_or(cutoff, |group| group.start)
+        });
+        whole.pending_ranges.as_slice().iter().for_each(|windows| expired.remove(*windows));
+        expired
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.

@@ -34,10 +34,9 @@ const FAILED_RANGES_MAX: usize = 2;
 /// The state of the replicas that a successful statement has read.
 enum Outcome {
     /// `filled` has the windows that got their first results during a rewind or a catch-up.
-    Current {
-        filled: Vec<TimeRange>,
-    },
-    Stale,
+    Current { filled: Vec<TimeRange> },
+    /// `done` has the scheduled windows that need no further result from a stale replica.
+    Stale { done: TimeRangeSet },
 }
 
 impl Service {
@@ -61,16 +60,21 @@ impl Service {
                 break;
             }
             let Some(step) = self.prune_and_pick_step(job) else { break };
-            let Some(result) = self.compute(job, step, now).await else { continue };
+            let result = self.compute(job, step, now).await;
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
+            let is_first_attempt = progress.is_first_attempt(step);
+            progress.fresh_ranges.remove(step.finished);
+            let Some(result) = result else { continue };
             match result {
                 Ok(Outcome::Current { filled }) => {
                     has_succeeded = true;
                     progress.record_success(step);
                     progress.release(&filled);
                 }
-                Ok(Outcome::Stale) => {
-                    progress.scheduled_ranges.remove(step.finished);
+                Ok(Outcome::Stale { done }) => {
+                    for windows in done.as_slice() {
+                        progress.scheduled_ranges.remove(windows.intersect(&step.finished));
+                    }
                     progress.pass.record_stale_read(step, now);
                     tracing::info!(
                         name = %job.key.1,
@@ -79,9 +83,9 @@ impl Service {
                     );
                 }
                 // The other points are stored, so a backlog goes on at full speed. Retries are throttled.
-                Err(error @ QueryError::PartialWrite { .. }) if progress.is_first_attempt(step) => {
+                Err(error @ QueryError::PartialWrite { .. }) if is_first_attempt => {
                     (has_succeeded, has_dropped) = (true, true);
-                    progress.record_partial_write(step);
+                    progress.pass.record_failure(step);
                     self.record_failure(&job.key, &job.database, error.to_string());
                 }
                 Err(error) => {
@@ -112,23 +116,24 @@ impl Service {
     /// Computes `step`. Returns `None` if a delete has canceled a window.
     ///
     /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
-    /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
+    /// result for as long as the replica stays stale. A recomputation or a retry keeps the earlier
+    /// result.
     async fn compute(&self, job: &Job, step: Step, now: i64) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
             match self.execute(job, step.range, step.stored.end, now, true).await {
                 Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
                 result => return result.map(|filled| Outcome::Current { filled }),
             }
-            let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
-            for windows in
-                scheduled.map(|windows| windows.intersect(&step.range)).filter(|windows| !windows.is_empty())
-            {
-                // A stale replica may also lack the results that must be kept.
+            // A stale replica may also lack the results that must be kept.
+            let mut done = self.progress[&job.key].scheduled_ranges.clone();
+            self.expired_retries(job, step.range).as_slice().iter().for_each(|range| done.remove(*range));
+            let scheduled = done.as_slice().iter().map(|windows| windows.intersect(&step.range));
+            for windows in scheduled.filter(|windows| !windows.is_empty()) {
                 if self.kept_ranges(job, windows).is_empty() {
                     self.execute(job, windows, step.stored.end, now, false).await?;
                 }
             }
-            Ok(Outcome::Stale)
+            Ok(Outcome::Stale { done })
         };
         futures_lite::future::or(self.until_overtaken(job, step.range), async { Some(statements.await) })
             .await
@@ -189,6 +194,11 @@ impl Service {
         self.progress[&job.key].kept_ranges(range, &job.definition, &self.cores.view().current())
     }
 
+    fn expired_retries(&self, job: &Job, range: TimeRange) -> TimeRangeSet {
+        let meta = self.cores.view().current();
+        self.progress[&job.key].expired_retries(range, &job.definition, &meta, self.cores.now())
+    }
+
     /// Runs the query's `SELECT INTO` over `range`, and stores its results before `end`. Returns the kept
     /// windows that had no result.
     async fn execute(
@@ -199,9 +209,15 @@ impl Service {
         now: i64,
         needs_current_replicas: bool,
     ) -> Result<Vec<TimeRange>, QueryError> {
-        let kept = self.kept_ranges(job, TimeRange::new(range.start, range.end.min(end)));
+        let stored = TimeRange::new(range.start, range.end.min(end));
+        let mut kept = match needs_current_replicas {
+            true => self.expired_retries(job, stored),
+            false => self.progress[&job.key].retried_ranges(stored),
+        };
+        self.kept_ranges(job, stored).into_iter().for_each(|windows| kept.add(windows));
         let end = Some(end).filter(|end| *end < job.definition.written_by(range).end);
-        let kept = (!kept.is_empty() || end.is_some()).then(|| KeptWindows::new(kept, end));
+        let kept =
+            (!kept.is_empty() || end.is_some()).then(|| KeptWindows::new(kept.as_slice().to_vec(), end));
         let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),
