@@ -179,31 +179,32 @@ impl Scope<'_> {
         }
     }
 
-    /// Rejects an unqualified term that excludes all points of a member, because only others have its names.
+    /// Finds an unqualified term that excludes all points of a member, because only others have its names.
+    /// Returns the message, and whether it is an error.
     pub(super) async fn check_shared_term(
         &mut self,
         term: &Expr,
         bound: &Typed,
         member: usize,
-    ) -> Result<()> {
-        let Some((source, _)) = self.sources_of(Some(member)).next() else { return Ok(()) };
+    ) -> Result<Option<(String, bool)>> {
+        let Some((source, _)) = self.sources_of(Some(member)).next() else { return Ok(None) };
         let (mut owner, mut is_certain) = (None, true);
         for VarRef { name, data_type } in references(term) {
             if self.split_qualified(name).is_some() || !self.types(name, Some(member)).is_empty() {
-                return Ok(());
+                return Ok(None);
             }
             is_certain &= data_type.is_none() && self.is_unknown(name, Some(member)).await?;
             let has_name = |other: &usize| !self.types(name, Some(*other)).is_empty();
             owner = owner.or_else(|| (0..self.joined.len()).find(has_name).zip(Some(name)));
         }
-        let Some((owner, name)) = owner else { return Ok(()) };
+        let Some((owner, name)) = owner else { return Ok(None) };
         let program = Program::compile(&row_filter(bound, source)?, IntegerDivision::Integer)?;
         if matches!(program.match_series(&|_| None), SeriesMatch::None) {
             let (lacking, owner) = (&self.joined[member], &self.joined[owner]);
             let problem = format!("{lacking}, which has no {name}; write {owner}.{name}");
-            self.report(format!("{term} can never match in {problem}"), is_certain);
+            return Ok(Some((format!("{term} can never match in {problem}"), is_certain)));
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Fails if WHERE or GROUP BY has a name with a dot that the join would ignore.

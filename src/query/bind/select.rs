@@ -146,6 +146,7 @@ impl Scope<'_> {
             let bound = self.bind_expr(condition, at).await?;
             self.conditions.fill(Some(Rc::new(bound)));
         }
+        let mut shared = Vec::new();
         for member in self.members_read()? {
             let (mut terms, at) = (Vec::new(), Position { member: Some(member), in_extension: true, ..at });
             for term in operands(condition, BinaryOp::And) {
@@ -154,7 +155,7 @@ impl Scope<'_> {
                     continue;
                 }
                 let bound = self.bind_expr(term, at).await?;
-                Box::pin(self.check_shared_term(term, &bound, member)).await?;
+                shared.extend(Box::pin(self.check_shared_term(term, &bound, member)).await?);
                 terms.push(bound);
             }
             let bound =
@@ -163,7 +164,10 @@ impl Scope<'_> {
                 self.conditions[source].clone_from(&bound);
             }
         }
-        self.report_mismatches(condition).await
+        // A comparison of the wrong type would fail even with a qualified name, so it comes first.
+        self.report_mismatches(condition).await?;
+        shared.into_iter().for_each(|(message, is_certain)| self.report(message, is_certain));
+        Ok(())
     }
 
     /// Binds the select list, and returns its first type error. As in InfluxDB, an outer query takes a column

@@ -103,6 +103,7 @@ fn extensions_reject_what_can_never_match() {
         ("count(millis) FROM http GROUP BY host HAVING count(millis) = 0", "series without points"),
         ("max(millis) AS worst, CASE WHEN worst > 90 THEN 1 END FROM http", "worst is an alias"),
         ("sum(meter.kwh) * last(price.eur) FROM meter, price WHERE id = 'main'", "write meter.id"),
+        ("sum(meter.kwh) * last(price.eur) FROM meter, price WHERE id = 5", "id is a tag"),
         ("millis FROM http WHERE date_part('hour', time) = '0'", "is a number, and '0' is a string"),
     ] {
         let response = query_json(&source, &format!("SELECT {query}"));
