@@ -33,8 +33,9 @@ impl PointRows<'_> {
 
 /// The destination of `SELECT … INTO`.
 pub trait PointWriter {
-    /// Adds rows to the batch, and returns the memory that the batch holds, in bytes.
-    async fn add(&mut self, rows: PointRows<'_>) -> u64;
+    /// Adds rows from `start` on, as many as fit in one write to `target`, but at least one to an empty
+    /// batch. Returns the end of the added rows, and the memory that the batch holds, in bytes.
+    async fn add(&mut self, target: &PolicyName, rows: &PointRows<'_>, start: usize) -> (usize, u64);
 
     /// Makes the batch durable, and empties it even on failure. Fails with [`QueryError::PartialWrite`] if
     /// only some points were refused.
@@ -71,10 +72,14 @@ impl<'a, W: PointWriter> Batches<'a, W> {
         // Running the statement again could read the points that it is about to write.
         commit(&self.charge)?;
         self.points += rows.point_count();
-        let bytes = self.writer.add(rows).await;
-        let fits = self.charge.cover(self.charge.chunk_share(bytes)).is_ok();
-        if !fits || bytes >= batch_bytes(&self.charge) {
-            self.write().await?;
+        let mut start = 0;
+        while start < rows.times.len() {
+            let (end, bytes) = self.writer.add(&self.target, &rows, start).await;
+            let fits = self.charge.cover(self.charge.chunk_share(bytes)).is_ok();
+            if !fits || end < rows.times.len() || bytes >= batch_bytes(&self.charge) {
+                self.write().await?;
+            }
+            start = end;
         }
         Ok(())
     }

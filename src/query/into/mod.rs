@@ -194,9 +194,9 @@ mod tests {
             if dropped > 0 { Err(QueryError::PartialWrite { reason: "bad".into(), dropped }) } else { Ok(()) }
         }
 
-        async fn add(&mut self, rows: PointRows<'_>) -> u64 {
+        async fn add(&mut self, _: &PolicyName, rows: &PointRows<'_>, start: usize) -> (usize, u64) {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            for (row, time) in rows.times.iter().enumerate() {
+            for (row, time) in rows.times.iter().enumerate().skip(start) {
                 let tags: String = rows
                     .tags
                     .iter()
@@ -210,7 +210,7 @@ mod tests {
                     self.batch.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
                 }
             }
-            POINT_BYTES * self.batch.len() as u64
+            (rows.times.len(), POINT_BYTES * self.batch.len() as u64)
         }
     }
 

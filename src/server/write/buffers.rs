@@ -38,7 +38,7 @@ pub(crate) struct BufferPool {
     pub memory: Pool,
     pub limits: Limits,
     /// The number of shard groups that one request may create.
-    pub(super) groups_max: u64,
+    pub(crate) groups_max: u64,
     /// Batches that exceed `memory` are charged here, which makes new requests wait.
     pub(super) bodies: Pool,
     idle: RefCell<Vec<WriteBuffers>>,
