@@ -9,9 +9,8 @@ use super::scope::{Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
 use crate::compile::condition::has_alternative_times;
-use crate::compile::walk::{as_name, calls_any, find_map};
+use crate::compile::walk::{as_name, find_map};
 use crate::error::Result;
-use crate::functions::table::Function;
 use crate::window::time_range;
 
 /// More messages would bury the first, which usually explains the rest.
@@ -128,12 +127,6 @@ impl Scope<'_> {
                 .any(|it| it.select.statement.time_zone.as_ref().is_some_and(|zone| zone != "UTC"))
         {
             self.advise("the windows of a subquery are in UTC; repeat tz() inside it".into());
-        }
-        let is_held = |function| function == Function::TimeWeightedMean;
-        if select.start >= select.now && select.columns().any(|column| calls_any(column, is_held)) {
-            self.advise(
-                "time_weighted_mean() ends at now() for series without points in this time range".into(),
-            );
         }
         let quoted = select.statement.condition.as_deref().and_then(|it| find_map(it, quoted_operand));
         if let Some(name) = quoted.filter(|name| !self.types(name, None).is_empty()) {

@@ -2,7 +2,7 @@
 //!
 //! A pair never spans two stored series. The results of a group's series are added per window. The input
 //! consists of points, or of [`Segment`]s that each lie within one window. A segment never spans a change of
-//! the schedule, a gap of more than the maximum age, or the time at which all holds end.
+//! the schedule, or a gap of more than the maximum age.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +21,8 @@ use crate::window::{MAX_TIME, Windows, result_time};
 const PAIR_NS: u64 = 20;
 /// The memory of one window in a half-full tree, and of its result.
 const WINDOW_BYTES: u64 = 64;
+/// A point up to this far in the future may come from a fast clock. Kerberos tolerates the same skew.
+const CLOCK_SKEW_MAX: i64 = 300 * SECOND;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CounterFunction {
@@ -29,28 +31,30 @@ pub(crate) enum CounterFunction {
     TimeWeightedMean(Hold),
 }
 
-impl CounterFunction {
-    /// Returns whether a series without points in the time range can have a result.
-    pub(crate) fn counts_silent_series(self) -> bool {
-        matches!(self, Self::TimeWeightedMean(hold) if !hold.is_forecast)
-    }
-}
-
-/// Limits how long a value holds if no other point follows.
+/// How long a value holds: until the next point, within these limits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hold {
-    /// No value holds at or after this time.
-    pub until: i64,
+    pub now: i64,
+    /// The exclusive end of the time range.
+    pub range_end: i64,
     /// In nanoseconds.
     pub max_age: Option<i64>,
-    /// Set if the time range starts in the future. Only what has points in it gets a result.
-    pub is_forecast: bool,
 }
 
 impl Hold {
-    /// Returns the time at which the value of a point at `time` no longer holds.
+    /// Returns the time at which the value of a point at `time` no longer holds, whatever follows it.
     pub(crate) fn end(self, time: i64) -> i64 {
-        self.max_age.map_or(self.until, |age| time.saturating_add(age).min(self.until))
+        self.max_age.map_or(self.range_end, |age| time.saturating_add(age).min(self.range_end))
+    }
+
+    /// Like [`Self::end`], if no point follows. Only a forecast holds beyond the present.
+    pub(crate) fn end_of_last(self, time: i64) -> i64 {
+        if time >= self.forecast_start() { self.end(time) } else { self.end(time).min(self.now) }
+    }
+
+    /// Returns the earliest time of a point that makes its series a forecast.
+    pub(crate) fn forecast_start(self) -> i64 {
+        self.now.saturating_add(CLOCK_SKEW_MAX + 1)
     }
 }
 
@@ -122,7 +126,10 @@ impl<'a, 'p> Counter<'a, 'p> {
     async fn add_pair(&mut self, segment: Segment, next: Option<(Segment, bool)>) -> Result<()> {
         if let CounterFunction::TimeWeightedMean(hold) = self.function {
             let mut from = segment.last.0.max(self.windows.start);
-            let until = hold.end(segment.last.0).min(next.map_or(i64::MAX, |(next, _)| next.first.0));
+            let until = match next {
+                Some((next, _)) => hold.end(segment.last.0).min(next.first.0),
+                None => hold.end_of_last(segment.last.0),
+            };
             // Without an end, the last value would outweigh all others.
             while from < until && (next.is_some() || until <= MAX_TIME) {
                 let (end, _) = self.open_window(from)?;

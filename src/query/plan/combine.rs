@@ -119,18 +119,21 @@ impl Planner<'_> {
         } else if select.fill.is_carry() {
             select.fields.push(last.clone());
             select.fill = Fill::None;
+            // A window that starts at now() has begun.
+            let hold = Hold { now: select.now.saturating_add(1), range_end: i64::MAX, max_age };
             let mut last_times = None;
-            if max_age.is_some() {
-                let source =
-                    self.add_source(plan, &select.selecting(vec![last.clone()]), dimensions.clone()).await?;
+            if max_age.is_some() || select.windows.end >= hold.forecast_start() {
+                let mut timed = select.selecting(vec![last.clone()]);
+                if max_age.is_none() {
+                    timed.narrow((hold.forecast_start(), i64::MAX));
+                }
+                let source = self.add_source(plan, &timed, dimensions.clone()).await?;
                 if let PlannedSource::Subquery(subquery) = &mut plan.sources[source] {
                     subquery.plan.calls.iter_mut().for_each(|call| call.node.keep_point_times());
                 }
                 last_times = Some(source);
             }
-            let is_forecast = select.is_forecast();
-            let until = if is_forecast { i64::MAX } else { select.now.saturating_add(1) };
-            PartKind::Carry { hold: Hold { until, max_age, is_forecast }, last_times }
+            PartKind::Carry { hold, last_times }
         } else {
             PartKind::Results
         };
@@ -195,18 +198,11 @@ fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Resu
         (_, None) => bail!(
             "time_weighted_mean() needs sources that end at the same time; set the end in the outer WHERE"
         ),
-        (_, Some(end)) if select.is_forecast() => CounterFunction::TimeWeightedMean(Hold {
-            until: end.saturating_add(1),
+        (_, Some(end)) => CounterFunction::TimeWeightedMean(Hold {
+            now: select.now,
+            range_end: end.saturating_add(1),
             max_age,
-            is_forecast: true,
         }),
-        (_, Some(end)) => {
-            if select.reads_points() {
-                select.narrow((MIN_TIME, select.now));
-            }
-            let until = end.saturating_add(1).min(select.now);
-            CounterFunction::TimeWeightedMean(Hold { until, max_age, is_forecast: false })
-        }
     };
     match segment_windows(select, [resolution, max_age]) {
         None => *select = select.selecting(vec![argument]).into_raw(),

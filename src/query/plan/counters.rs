@@ -11,7 +11,7 @@ use tidemark_influxql::ast::{BinaryOp, balanced_tree};
 use tidemark_influxql::duration::{DAY, SECOND};
 
 use super::eval::ColumnExpr;
-use crate::bind::tree::{BoundSelect, BoundSource, Node, Relation, Typed};
+use crate::bind::tree::{BoundSelect, Node, Relation, Typed};
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
 use crate::functions::table::{Class, Function};
@@ -73,13 +73,6 @@ impl BoundSelect {
         });
         let first = ends.next().unwrap_or(Some(self.windows.end));
         first.filter(|_| ends.all(|end| end == first))
-    }
-
-    /// Returns whether the time range, which subqueries may shorten, starts in the future.
-    pub(super) fn is_forecast(&self) -> bool {
-        let is_future =
-            |source: &BoundSource| matches!(&source.relation, Relation::Subquery(it) if it.is_forecast());
-        self.windows.start >= self.now || self.sources.iter().all(is_future)
     }
 
     /// Fails if the stored values that `arguments` read can come from one measurement in several sources,

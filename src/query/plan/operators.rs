@@ -87,8 +87,9 @@ pub(crate) enum PartKind {
     ByDateParts(Vec<(Reduce, FieldType)>),
     /// The source returns the points, or the encoded segments, of each stored series.
     Counter(CounterFunction, Option<Box<Schedule>>),
-    /// The source returns the result and the last raw value of each window. With a maximum age, the
-    /// source at index `last_times` returns those raw values with their own timestamps.
+    /// The source returns the result and the last raw value of each window. The source at index
+    /// `last_times` returns those raw values with their own timestamps: all of them if there is a maximum
+    /// age, and otherwise those of a forecast.
     Carry { hold: Hold, last_times: Option<usize> },
 }
 

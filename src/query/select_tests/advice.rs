@@ -39,7 +39,6 @@ fn advice_names_the_fix_and_changes_no_result() {
         ("v FROM rollup", "other time ranges or retention policies"),
         ("text::float FROM http", "text has the type string"),
         ("time + 4w, millis FROM http", "time is not a field"),
-        ("time_weighted_mean(kwh) FROM meter WHERE time > now()", "ends at now()"),
         ("millis FROM http WHERE code = '200' OR code = 500", "code is a tag"),
         ("millis FROM http WHERE 'host' = 'h0'", "a name needs double quotes"),
         ("millis FROM http WHERE host != null", "a missing tag equals ''"),

@@ -142,7 +142,7 @@ fn date_parts_label_a_window_by_its_start() {
 }
 
 #[test]
-fn values_hold_in_a_future_range_that_has_points() {
+fn forecast_holds_to_the_end_of_a_future_range() {
     let hour = |count: i64| (NOW / 3_600 + count) * 3_600;
     let lines = format!("m,h=old v=99 0\nm,h=a v=2 0\nm,h=a v=4 {}\nm,h=a v=8 {}", hour(3), hour(5));
     let source = &mut source(&lines, "");
@@ -160,17 +160,35 @@ fn values_hold_in_a_future_range_that_has_points() {
 }
 
 #[test]
-fn no_value_holds_beyond_now() {
-    let lines = format!("m v=0 {}\nm v=1 {}\nm v=7 {}", NOW - 36_000, NOW - 3_600, NOW + 7_200);
+fn forecast_holds_in_a_range_that_starts_in_the_past() {
+    let hour = |count: i64| (NOW / 3_600 + count) * 3_600;
+    let lines = format!("m,h=old v=9 0\nm,h=a v=2 0\nm,h=a v=7 {}", hour(2));
+    let source = &mut source(&lines, "");
+    let range = format!("WHERE time >= {}s AND time < {}s", hour(-1), hour(4));
+    for from in ["m", "(SELECT v FROM m WHERE time >= 0)"] {
+        let expected = if from == "m" { "4" } else { "7" };
+        check(source, &format!("time_weighted_mean(v) FROM {from} {range} AND h = 'a'"), expected);
+    }
+    let (hours, expected) = (format!("FROM m {range} GROUP BY time(1h), h"), "2 2 2 7 7 9 9 null null null");
+    check(source, &format!("time_weighted_mean(v) {hours}"), expected);
+    check(source, &format!("last(v) {hours} fill(carry)"), expected);
+    check(source, &format!("last(v) {hours} fill(carry, 9000w)"), expected);
+    let later = format!("FROM m WHERE time >= {}s AND time < {}s GROUP BY time(1h), h", hour(5), hour(7));
+    check(source, &format!("last(v), time_weighted_mean(v) {later} fill(carry)"), "7,7 7,7");
+}
+
+#[test]
+fn last_value_of_a_fast_clock_does_not_hold_beyond_now() {
+    let lines = format!("m v=0 {}\nm v=1 {}\nm v=7 {}", NOW - 35_970, NOW - 3_570, NOW + 30);
     let source = &mut source(&lines, "");
     for from in ["m", "(SELECT v FROM m)", "(SELECT v FROM m LIMIT 9)"] {
         for range in ["", "WHERE time < now() + 1h", "WHERE time < now() + 20d"] {
             check(source, &format!("time_weighted_mean(v) FROM {from} {range}"), "0.1");
         }
     }
-    let hours = "FROM m WHERE time > now() - 1h AND time < now() + 3h GROUP BY time(1h)";
+    let hours = "FROM m WHERE time > now() - 59m AND time < now() + 3h GROUP BY time(1h)";
     check(source, &format!("time_weighted_mean(v) {hours}"), "1 1 null null null");
-    check(source, &format!("last(v) {hours} fill(carry)"), "1 1 null 7 null");
+    check(source, &format!("last(v) {hours} fill(carry)"), "1 7 null null null");
     let tomorrow = "FROM m WHERE time > now() + 1d AND time < now() + 2d GROUP BY time(1h)";
     check(source, &format!("last(v), time_weighted_mean(v) {tomorrow} fill(carry)"), "");
 }

@@ -4,7 +4,7 @@ The input has a row per point, and is not yet limited to the time range. The out
 (the name), the grouped tags, `t`, `pN` for each grouped date part, and `aN` for each call.
 """
 
-from .model import COUNTERS, DAY, Call, Expr, Query
+from .model import ALL_TIME, COUNTERS, DAY, Call, Expr, Query
 from .oracle import Oracle, part_sql, resolution
 
 RANK = "[floor(count({v}) * {p} / 100 + 0.5)::BIGINT]"
@@ -32,6 +32,9 @@ TRANSFORMATIONS = {
 def conjunction(terms: list[Expr]) -> str:
     return " AND ".join(term.sql for term in terms) or "true"
 
+# A last point that is further in the future is a forecast.
+CLOCK_SKEW = 300 * 10**9
+
 
 def selected(query: Query) -> str:
     """Returns the condition on a row's time. A subquery's window counts even if it starts too early."""
@@ -48,8 +51,6 @@ class Aggregation:
         self.keys = query.keys
         self.direction = "DESC" if query.descending else "ASC"
         self.start, self.end = query.read_range
-        # In a range that starts in the future, values hold beyond now(), in what has points in the range.
-        self.is_forecast = any(level.read_range[0] >= now for level in query.levels)
         self.windows = self.all_windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
         self.in_window = f"CROSS JOIN {self.windows}"
         if query.window:
@@ -155,17 +156,15 @@ class Aggregation:
                 {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
             GROUP BY ALL"""
 
-    def has_points(self, keys: str) -> str:
-        return f"bool_or(t >= {self.start} AND t < {self.end}) OVER (PARTITION BY {keys})"
-
     def time_weighted_mean(self, number: int, call: Call, points: str) -> str:
         query = self.query
         end = min(level.read_range[1] for level in query.levels)
-        if not self.is_forecast:
-            end = min(end, self.now)
-        elif not query.subquery:
-            points += f" QUALIFY {self.has_points(f'{self.keys}, stored_tags')}"
-        ends = ["lead(t) OVER w", *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
+        # Without an end or a maximum age, the last value of a forecast has no weight.
+        forecast_end = end if end < ALL_TIME[1] or call.age or query.carry_age else "t"
+        following = f"""
+            CASE WHEN lead(t) OVER w < {end} THEN lead(t) OVER w
+            WHEN t > {self.now + CLOCK_SKEW} THEN {forecast_end} ELSE {self.now} END"""
+        ends = [following, *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
         slots = f"SELECT {self.start} slot_lo, {end} slot_hi"
         if query.schedule:
             step = resolution(query.schedule)
@@ -186,11 +185,12 @@ class Aggregation:
         """Returns the last raw value of each call's argument before each window, if it still holds."""
         start = f"greatest(lo, {self.start})"
         recent = f"{start} < t + {self.query.carry_age}" if self.query.carry_age else "true"
-        holds = "has_points" if self.is_forecast else f"{start} <= {self.now}"
+        holds = f"({start} <= greatest(newest, {self.now}) OR newest > {self.now + CLOCK_SKEW})"
+        newest = f"max(t) FILTER (t < {self.end}) OVER (PARTITION BY {self.keys})"
         return " UNION ALL BY NAME ".join(
             f"""
             SELECT {self.keys}, arg_max(arg, t) carried{n}, lo AS t FROM (
-                SELECT {self.keys}, t, {call.argument.sql} AS arg, {self.has_points(self.keys)} has_points
+                SELECT {self.keys}, t, {call.argument.sql} AS arg, {newest} newest
                 FROM ({self.source}) WHERE arg IS NOT NULL AND {conjunction(self.query.schedule)})
             JOIN {self.windows} ON t < {start} WHERE {recent} AND {holds} GROUP BY ALL"""
             for n, call in calls.items()

@@ -20,6 +20,7 @@ use super::row_stream::Cursor;
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
 use crate::functions::Points;
+use crate::functions::counter::CounterFunction;
 use crate::functions::fill::fill_columns;
 use crate::functions::schedule::SelectedTime;
 use crate::plan::Plan;
@@ -54,8 +55,7 @@ impl<'a> CombineStream<'a> {
         let open = |source: usize| Cursor::new(sources[source].open(storage, &context, seed));
         let open_part = |part: &'a Part| {
             let (mut source, mut earlier) = (open(part.source), part.earlier);
-            if let PartKind::Counter(function, _) = part.kind
-                && !function.counts_silent_series()
+            if let PartKind::Counter(CounterFunction::Increase | CounterFunction::Rate { .. }, _) = part.kind
                 && let Some(at) = earlier.take()
             {
                 let part_count = combination.parts.len();

@@ -164,11 +164,11 @@ impl PartReader<'_> {
     }
 
     async fn carry(&self, input: &mut PartInput<'_>, hold: Hold, kind: FieldType) -> Result<Points> {
-        let (mut previous, mut until) = (None, hold.until);
+        let (mut previous, mut until, mut newest) = (None, hold.range_end, None);
         if let Some(earlier) = &mut input.earlier {
             let points = self.read_results(earlier, &[kind]).await?.remove(0);
             if let Some(row) = self.newest_row(&points).await? {
-                until = hold.end(points.times[row]);
+                (until, newest) = (hold.end(points.times[row]), Some(points.times[row]));
                 previous = points.values.get(row).filter(|_| self.plan.windows.start < until);
             }
         }
@@ -178,16 +178,19 @@ impl PartReader<'_> {
             last_times = self.reverse_if_descending(points).await?.times;
             memory.grow(size_of_val(&last_times[..]) as u64)?;
         }
+        // Without a maximum age, only the times of a forecast are read.
+        let last_until = last_times.last().copied().or(newest).map_or(hold.now, |it| hold.end_of_last(it));
         let mut last_times = last_times.into_iter().peekable();
         let mut results = self.read_results(&mut input.source, &[kind, kind]).await?;
         let mut points = results.remove(0);
         points.aux.push(results.remove(0).values);
-        if points.times.is_empty() && previous.is_some() && !hold.is_forecast {
+        if points.times.is_empty() && previous.is_some() && self.plan.windows.start < last_until {
             points.push(self.plan.windows.start_of(self.plan.windows.start), None);
         }
         let points = self.reverse_if_descending(self.fill(points, Fill::Null).await?).await?;
         let (mut values, mut copies) =
             (rows::with_capacity(&points.values, points.times.len()), StringCopies::default());
+        let last_row = (0..points.times.len()).rfind(|row| points.aux[0].is_present(*row));
         for (row, start) in points.times.iter().enumerate() {
             while let Some(time) = last_times.next_if(|time| time < start) {
                 until = hold.end(time);
@@ -196,7 +199,7 @@ impl PartReader<'_> {
                 rows::append(&mut values, &points.values, row..row + 1);
                 previous = Some(last);
             } else {
-                previous.take_if(|_| *start >= until);
+                previous.take_if(|_| *start >= if Some(row) > last_row { last_until } else { until });
                 copies.add(previous.as_ref(), self.context).await?;
                 values.push(previous.as_ref());
             }
