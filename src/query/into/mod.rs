@@ -175,7 +175,8 @@ mod tests {
     use crate::source::memory::MemorySource;
     use crate::{Limits, QueryContext};
 
-    /// Records the written points as strings, and refuses those of the measurement `bad`.
+    /// Records the written points as strings, and refuses those of the measurement `bad`. A write holds only
+    /// two rows of a series of `sparse`.
     #[derive(Default)]
     struct RecordingWriter {
         batch: Vec<String>,
@@ -196,7 +197,9 @@ mod tests {
 
         async fn add(&mut self, _: &PolicyName, rows: &PointRows<'_>, start: usize) -> (usize, u64) {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            for (row, time) in rows.times.iter().enumerate().skip(start) {
+            let end =
+                rows.times.len().min(if rows.measurement == b"sparse" { start + 2 } else { usize::MAX });
+            for (row, time) in rows.times[..end].iter().enumerate().skip(start) {
                 let tags: String = rows
                     .tags
                     .iter()
@@ -210,7 +213,7 @@ mod tests {
                     self.batch.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
                 }
             }
-            (rows.times.len(), POINT_BYTES * self.batch.len() as u64)
+            (end, POINT_BYTES * self.batch.len() as u64)
         }
     }
 
@@ -248,6 +251,19 @@ mod tests {
             assert_eq!(result, Err(QueryError::PartialWrite { reason: "bad".into(), dropped: 20 }));
             assert_eq!((writer.stored.len(), writer.writes), (20, 3), "{fields}");
         }
+    }
+
+    #[test]
+    fn series_is_divided_where_the_writer_ends_a_batch() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, &String::from_iter((1..=5).map(|at| format!("m v={at} {at}\n"))));
+        let (writer, result) = run(&source, "v INTO sparse FROM m", None);
+        assert_eq!((result, writer.writes), (Ok(()), 3));
+        assert_eq!(
+            writer.points(),
+            Vec::from_iter((1..=5).map(|at| format!("sparse v={at} {at}"))).join("|")
+        );
     }
 
     #[test]
