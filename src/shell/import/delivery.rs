@@ -41,13 +41,14 @@ pub(crate) fn is_repeatable(text: &[u8]) -> bool {
 
 /// Writes `lines` of `batch`, and calls `before_retry` with the time to wait after a temporary failure. Its
 /// second argument is a note for the user, the first time. Fails if the import must stop, and may send the
-/// lines again when it resumes.
+/// lines again when it resumes. Calls `mark_in_doubt` whenever it changes whether they may be stored.
 pub(crate) fn deliver(
     connection: &Connection,
     target: &WriteTarget,
     batch: &Batch,
     lines: Range<usize>,
     is_repeatable: bool,
+    mark_in_doubt: impl Fn(bool) -> Result,
     before_retry: impl Fn(Duration, Option<String>) -> Result,
 ) -> Result<Delivery> {
     let text = batch.text(lines.clone());
@@ -57,10 +58,13 @@ pub(crate) fn deliver(
         let needs_ping = !is_repeatable && connection.node_count() == 1;
         let (failure, may_be_stored) = match needs_ping.then(|| connection.ping()) {
             Some(Err(failure)) => (failure, false),
-            _ => match connection.write_with_report(target, text) {
+            _ => match mark_in_doubt(true).map(|()| connection.write_with_report(target, text))? {
                 Ok(()) => return Ok(Delivery::Stored(RejectedLines::new())),
                 Err(failure) => {
                     let may_be_stored = may_have_stored(&failure);
+                    if !may_be_stored {
+                        mark_in_doubt(false)?;
+                    }
                     (failure, may_be_stored)
                 }
             },

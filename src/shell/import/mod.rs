@@ -340,8 +340,12 @@ impl Import<'_> {
     }
 
     fn save_position(&self) -> Result {
+        self.save(&self.position)
+    }
+
+    fn save(&self, position: &Position) -> Result {
         match &self.resume_path {
-            Some(path) => resume::save(path, &self.position).map_err(|error| format_path_error(path, &error)),
+            Some(path) => resume::save(path, position).map_err(|error| format_path_error(path, &error)),
             None => Ok(()),
         }
     }
@@ -402,16 +406,27 @@ impl Import<'_> {
         let is_repeatable = delivery::is_repeatable(batch.text(lines.clone()));
         self.position.in_doubt_offset =
             if is_repeatable { 0 } else { batch.places[lines.end - 1].end_offset };
-        if self.is_resumable && !is_repeatable {
-            self.save_position()?;
-        }
+        // The mark is on disk only during a request, so a kill between attempts skips nothing.
+        let mark_in_doubt = |is_in_doubt: bool| match (self.is_resumable && !is_repeatable, is_in_doubt) {
+            (false, _) => Ok(()),
+            (true, true) => self.save(&self.position),
+            (true, false) => self.save(&Position { in_doubt_offset: 0, ..self.position.clone() }),
+        };
         let before_retry = |wait, note: Option<String>| {
             if let Some(note) = note {
                 self.warn(&note);
             }
             self.wait(wait)
         };
-        delivery::deliver(self.connection, &self.target, batch, lines, is_repeatable, before_retry)
+        delivery::deliver(
+            self.connection,
+            &self.target,
+            batch,
+            lines,
+            is_repeatable,
+            mark_in_doubt,
+            before_retry,
+        )
     }
 
     /// Counts and reports a range of lines, and advances the position.

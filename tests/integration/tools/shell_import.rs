@@ -335,6 +335,28 @@ fn resume_never_repeats_a_batch_without_timestamps() {
 }
 
 #[test]
+fn batch_is_not_in_doubt_between_attempts() {
+    let (respond, response) = mpsc::channel();
+    let (address, _) = start_mock(move || (response.recv().unwrap_or(204), ""));
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let log = directory.path().join("log");
+    fs::write(directory.path().join("file"), "m v=1\n".repeat(10)).expect("failed to write the file");
+    let mut command = import_command(&address, directory.path());
+    command
+        .arg("-resume")
+        .stdout(Stdio::null())
+        .stderr(fs::File::create(&log).expect("failed to create the log"));
+    (0..12).for_each(|_| respond.send(429).expect("the mock has ended"));
+    let mut process = Process(command.spawn().expect("failed to start the shell"));
+    wait_until("the import waits", || fs::read_to_string(&log).is_ok_and(|text| text.contains("retrying")));
+    wait_until("no batch is in doubt", || {
+        let saved = fs::read(directory.path().join("file.resume")).unwrap_or_default();
+        serde_json::from_slice::<serde_json::Value>(&saved).is_ok_and(|saved| saved["in_doubt_offset"] == 0)
+    });
+    assert!(matches!(process.0.try_wait(), Ok(None)), "the import has ended");
+}
+
+#[test]
 fn resumed_import_keeps_its_precision() {
     let node = node_with(&[POINT]);
     let (path, resume_path) = (node.data_root().join("file"), node.data_root().join("file.resume"));
