@@ -134,9 +134,12 @@ fn may_close_string(line: &[u8]) -> bool {
     true
 }
 
-/// Returns whether several physical lines belong together.
+/// Returns whether several physical lines belong together. A quote in a valid point of its own does not close
+/// the string of an invalid one.
 fn is_one_line(text: &[u8]) -> bool {
-    has_paired_quotes(text.trim_ascii()) || is_point(text)
+    let trimmed = text.trim_ascii();
+    let last = &trimmed[memchr::memrchr(b'\n', trimmed).map_or(0, |at| at + 1)..];
+    is_point(text) || has_paired_quotes(trimmed) && !is_point(last)
 }
 
 /// Returns whether each quote after the series key starts or ends a field value, and only those values

@@ -63,6 +63,12 @@ function isOpen(line: string): boolean {
   return isQuoted
 }
 
+/** Returns an invalid point with paired quotes. A quote in a valid point of its own does not close it. */
+function invalidPoint(text: string, at: number): string | undefined {
+  const point = match(PAIRED_QUOTES, text, at)?.[0]
+  return point === undefined || isPoint(point.slice(point.lastIndexOf('\n') + 1)) ? undefined : point
+}
+
 /** Yields the lines of a text in groups, which is faster than one promise per line. */
 export async function* readLines(blocks: AsyncIterable<string>): AsyncGenerator<Line[]> {
   let [pending, number] = ['', 1]
@@ -77,7 +83,7 @@ export async function* readLines(blocks: AsyncIterable<string>): AsyncGenerator<
       const line = { text: pending.slice(at, end), number: number++, isUnterminated: false }
       while (line.text.endsWith('\r')) line.text = line.text.slice(0, -1)
       if (!isBlankOrComment(line.text) && isOpen(line.text)) {
-        const point = (match(POINT, pending, at) ?? match(PAIRED_QUOTES, pending, at))?.[0]
+        const point = match(POINT, pending, at)?.[0] ?? invalidPoint(pending, at)
         if (point?.includes('\n') && point.length <= JOINED_CHARS_MAX) {
           line.text = point
           number += point.split('\n').length - 1
