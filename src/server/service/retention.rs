@@ -10,7 +10,7 @@ use crate::cores::Cores;
 
 /// A deleted shard group stays in the metadata for two weeks, so that a delayed RPC can be recognized as
 /// referring to a deleted group.
-const DELETED_GROUP_RETENTION_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
+pub(super) const DELETED_GROUP_RETENTION_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
 
 /// Enforces retention periodically until the core shuts down.
 pub(crate) async fn run(cores: Cores, check_interval: Duration) {

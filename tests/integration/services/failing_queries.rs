@@ -119,3 +119,20 @@ fn retry_of_a_partly_expired_window_adds_only_the_missing_results() {
     assert_eq!(windows(&client, "long.b"), [(start, 4.0)]);
     assert!(!problems(&client).contains(KIND));
 }
+
+#[test]
+fn retry_replaces_results_if_no_point_has_expired() {
+    const WEEK_MINUTES: i64 = 7 * 24 * 60;
+    let node = node_with_conflict(MANUAL_RUNS, "1w");
+    let client = node.client();
+    // The window starts before the policy's cutoff, but has no points there.
+    client.query("", "ALTER RETENTION POLICY autogen ON db DURATION 2h SHARD DURATION 1h");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is before 1970").as_nanos() as i64;
+    let (time, start) = (now / MINUTE * MINUTE, now / MINUTE / WEEK_MINUTES * WEEK_MINUTES);
+    client.write("db=db", &format!("a v=1 {time}\nb v=1 {time}"));
+    run_query_at(&client, "cq", (start + WEEK_MINUTES) * MINUTE);
+    assert_eq!(windows(&client, "long.b"), [(start, 1.0)]);
+    client.write("db=db", &format!("b v=100 {}", time + 1));
+    run_query_at(&client, "cq", 0);
+    assert_eq!(windows(&client, "long.b"), [(start, 101.0)]);
+}

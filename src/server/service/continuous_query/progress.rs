@@ -14,6 +14,7 @@ use super::QueryKey;
 use super::pass::{Pass, Step};
 use super::schedule::{Definition, QualifiedMeasurement};
 use crate::cores::{LatePointRanges, Now};
+use crate::service::retention::DELETED_GROUP_RETENTION_NS;
 use crate::write::late_points::TimeRangeSet;
 use crate::write::versioned_ranges::VersionedRanges;
 
@@ -158,9 +159,11 @@ impl Progress {
         let mut expired = self.retried_ranges(range);
         let mut whole = Self { pending_ranges: expired.clone(), ..Self::default() };
         whole.remove_incomplete(definition, meta, |policy| {
-            // Points stay readable until their whole group has expired.
+            // Points stay readable until their whole group has expired. A time without a group had none,
+            // unless it is so old that a deleted group would have been forgotten.
             let cutoff = policy.retention_cutoff(now.possible.earliest.saturating_add(EXPIRY_MARGIN_NS));
-            policy.group_at(cutoff).map_or(cutoff, |group| group.start)
+            let ends = policy.shard_groups.iter().map(|group| group.end).filter(|end| *end <= cutoff);
+            ends.max().unwrap_or(cutoff.saturating_sub(DELETED_GROUP_RETENTION_NS))
         });
         whole.pending_ranges.as_slice().iter().for_each(|windows| expired.remove(*windows));
         expired
