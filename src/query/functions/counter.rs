@@ -35,6 +35,8 @@ pub(crate) enum CounterFunction {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hold {
     pub now: i64,
+    /// The earliest time of a point that makes its series a forecast.
+    pub forecast_start: i64,
     /// The exclusive end of the time range.
     pub range_end: i64,
     /// In nanoseconds.
@@ -42,6 +44,13 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
+    /// `range` has the start and the exclusive end of the time range.
+    pub(crate) fn new(now: i64, range: (i64, i64), max_age: Option<i64>) -> Self {
+        let tolerated = now.saturating_add(CLOCK_SKEW_MAX + 1);
+        let forecast_start = if range.0 > now { range.0.min(tolerated) } else { tolerated };
+        Self { now, forecast_start, range_end: range.1, max_age }
+    }
+
     /// Returns the time at which the value of a point at `time` no longer holds, whatever follows it.
     pub(crate) fn end(self, time: i64) -> i64 {
         self.max_age.map_or(self.range_end, |age| time.saturating_add(age).min(self.range_end))
@@ -49,12 +58,7 @@ impl Hold {
 
     /// Like [`Self::end`], if no point follows. Only a forecast holds beyond the present.
     pub(crate) fn end_of_last(self, time: i64) -> i64 {
-        if time >= self.forecast_start() { self.end(time) } else { self.end(time).min(self.now) }
-    }
-
-    /// Returns the earliest time of a point that makes its series a forecast.
-    pub(crate) fn forecast_start(self) -> i64 {
-        self.now.saturating_add(CLOCK_SKEW_MAX + 1)
+        if time >= self.forecast_start { self.end(time) } else { self.end(time).min(self.now) }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::error::{Result, bail};
 use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
 use crate::functions::table::Function;
-use crate::window::{Interval, MIN_TIME, Windows, gcd};
+use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
 
 /// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
 const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
@@ -120,12 +120,12 @@ impl Planner<'_> {
             select.fields.push(last.clone());
             select.fill = Fill::None;
             // A window that starts at now() has begun.
-            let hold = Hold { now: select.now.saturating_add(1), range_end: i64::MAX, max_age };
+            let hold = Hold::new(select.now.saturating_add(1), (select.windows.start, i64::MAX), max_age);
             let mut last_times = None;
-            if max_age.is_some() || select.windows.end >= hold.forecast_start() {
+            if max_age.is_some() || select.windows.end >= hold.forecast_start {
                 let mut timed = select.selecting(vec![last.clone()]);
                 if max_age.is_none() {
-                    timed.narrow((hold.forecast_start(), i64::MAX));
+                    timed.narrow((hold.forecast_start, i64::MAX));
                 }
                 let source = self.add_source(plan, &timed, dimensions.clone()).await?;
                 if let PlannedSource::Subquery(subquery) = &mut plan.sources[source] {
@@ -198,11 +198,17 @@ fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Resu
         (_, None) => bail!(
             "time_weighted_mean() needs sources that end at the same time; set the end in the outer WHERE"
         ),
-        (_, Some(end)) => CounterFunction::TimeWeightedMean(Hold {
-            now: select.now,
-            range_end: end.saturating_add(1),
-            max_age,
-        }),
+        (_, Some(end)) => {
+            let (start, mut end) = (select.windows.start, end.saturating_add(1));
+            // Without this end, one point from a wrong clock would outweigh all others.
+            if end > MAX_TIME && start < select.now {
+                end = select.now;
+                if select.reads_points() {
+                    select.narrow((MIN_TIME, end));
+                }
+            }
+            CounterFunction::TimeWeightedMean(Hold::new(select.now, (start, end), max_age))
+        }
     };
     match segment_windows(select, [resolution, max_age]) {
         None => *select = select.selecting(vec![argument]).into_raw(),

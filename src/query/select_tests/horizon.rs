@@ -178,11 +178,26 @@ fn forecast_holds_in_a_range_that_starts_in_the_past() {
 }
 
 #[test]
+fn time_range_without_an_end_ends_at_now() {
+    let lines = format!("m v=0 {}\nm v=1 {}\nm v=7 {}", NOW - 36_000, NOW - 3_600, NOW + 31_000_000);
+    let source = &mut source(&lines, "");
+    for from in ["m", "(SELECT v FROM m)", "m WHERE time >= now() - 10h"] {
+        check(source, &format!("time_weighted_mean(v) FROM {from}"), "0.1");
+    }
+}
+
+#[test]
+fn forecast_holds_just_before_it_begins() {
+    let source = &mut source(&format!("m v=7 {}", NOW + 200), "");
+    check(source, "time_weighted_mean(v) FROM m WHERE time >= now() + 200s AND time < now() + 1h", "7");
+}
+
+#[test]
 fn last_value_of_a_fast_clock_does_not_hold_beyond_now() {
     let lines = format!("m v=0 {}\nm v=1 {}\nm v=7 {}", NOW - 35_970, NOW - 3_570, NOW + 30);
     let source = &mut source(&lines, "");
     for from in ["m", "(SELECT v FROM m)", "(SELECT v FROM m LIMIT 9)"] {
-        for range in ["", "WHERE time < now() + 1h", "WHERE time < now() + 20d"] {
+        for range in ["WHERE time < now() + 1h", "WHERE time < now() + 20d"] {
             check(source, &format!("time_weighted_mean(v) FROM {from} {range}"), "0.1");
         }
     }

@@ -7,6 +7,8 @@ The input has a row per point, and is not yet limited to the time range. The out
 from .model import ALL_TIME, COUNTERS, DAY, Call, Expr, Query
 from .oracle import Oracle, part_sql, resolution
 
+# A last point that is further in the future is a forecast.
+CLOCK_SKEW = 300 * 10**9
 RANK = "[floor(count({v}) * {p} / 100 + 0.5)::BIGINT]"
 # Each is null for a group without values. `arg_min` and `arg_max` skip null values.
 FUNCTIONS = {
@@ -32,9 +34,6 @@ TRANSFORMATIONS = {
 def conjunction(terms: list[Expr]) -> str:
     return " AND ".join(term.sql for term in terms) or "true"
 
-# A last point that is further in the future is a forecast.
-CLOCK_SKEW = 300 * 10**9
-
 
 def selected(query: Query) -> str:
     """Returns the condition on a row's time. A subquery's window counts even if it starts too early."""
@@ -51,6 +50,7 @@ class Aggregation:
         self.keys = query.keys
         self.direction = "DESC" if query.descending else "ASC"
         self.start, self.end = query.read_range
+        self.forecast_start = min(now + CLOCK_SKEW + 1, self.start if self.start > now else ALL_TIME[1])
         self.windows = self.all_windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
         self.in_window = f"CROSS JOIN {self.windows}"
         if query.window:
@@ -159,11 +159,13 @@ class Aggregation:
     def time_weighted_mean(self, number: int, call: Call, points: str) -> str:
         query = self.query
         end = min(level.read_range[1] for level in query.levels)
+        if end >= ALL_TIME[1] and self.start < self.now:
+            end = self.now
         # Without an end or a maximum age, the last value of a forecast has no weight.
         forecast_end = end if end < ALL_TIME[1] or call.age or query.carry_age else "t"
         following = f"""
             CASE WHEN lead(t) OVER w < {end} THEN lead(t) OVER w
-            WHEN t > {self.now + CLOCK_SKEW} THEN {forecast_end} ELSE {self.now} END"""
+            WHEN t >= {self.forecast_start} THEN {forecast_end} ELSE {self.now} END"""
         ends = [following, *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
         slots = f"SELECT {self.start} slot_lo, {end} slot_hi"
         if query.schedule:
@@ -185,7 +187,7 @@ class Aggregation:
         """Returns the last raw value of each call's argument before each window, if it still holds."""
         start = f"greatest(lo, {self.start})"
         recent = f"{start} < t + {self.query.carry_age}" if self.query.carry_age else "true"
-        holds = f"({start} <= greatest(newest, {self.now}) OR newest > {self.now + CLOCK_SKEW})"
+        holds = f"({start} <= greatest(newest, {self.now}) OR newest >= {self.forecast_start})"
         newest = f"max(t) FILTER (t < {self.end}) OVER (PARTITION BY {self.keys})"
         return " UNION ALL BY NAME ".join(
             f"""
