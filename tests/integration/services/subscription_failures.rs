@@ -1,5 +1,6 @@
 //! A subscription outlasts failures of its destinations, and accounts for every point that it drops.
 
+use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
@@ -79,8 +80,7 @@ fn backlog_of_an_outage_arrives_in_order() {
     wait_until("the queue waits", || metrics(&node).contains(r#"queues_retrying{core="0"} 1"#));
     let bodies = overwrite(&node, 100);
     destination.status.store(204, Ordering::SeqCst);
-    wait_until("the backlog has arrived", || destination.accepted().len() == 101);
-    assert_eq!(destination.accepted()[1..], bodies);
+    wait_until("the backlog has arrived in order", || destination.accepted().ends_with(&bodies));
     assert_eq!(dropped(&node), 0);
     assert!(!node.client().query("", "SHOW PROBLEMS").contains("subscription"));
 }
@@ -122,11 +122,12 @@ fn full_queue_is_reported_and_spares_other_destinations() {
     let settings = "write-buffer-size = 4\nwrite-concurrency = 1";
     let node = subscribed_node(settings, &format!("ALL {}, {}", down.url(), up.url()));
     for count in 1..=20 {
-        overwrite(&node, 1);
+        write(&node, &format!("m v=1 {count}\n"));
         up.receiver.wait_for_lines(count);
     }
     down.status.store(204, Ordering::SeqCst);
-    wait_until("all points are accounted for", || down.accepted().len() as u64 + dropped(&node) == 20);
+    wait_until("the queue is empty", || metrics(&node).contains(r#"subscription_queue_bytes{core="0"} 0"#));
+    assert_eq!(BTreeSet::from_iter(down.accepted()).len() as u64 + dropped(&node), 20);
     assert!(dropped(&node) > 0 && node.log().contains("its queue is full"));
     let client = node.client();
     assert!(client.query("", "SHOW PROBLEMS").contains(r#""subscription_dropping","warning""#));
@@ -143,7 +144,7 @@ fn write_that_is_never_accepted_does_not_block_later_ones() {
         write(&node, lines);
     }
     overwrite(&node, 20);
-    wait_until("the later writes have arrived", || destination.accepted().len() == 20);
+    wait_until("the later writes have arrived", || BTreeSet::from_iter(destination.accepted()).len() == 20);
     assert_eq!(dropped(&node), 2);
     assert_eq!(destination.receiver.requests().iter().filter(|it| it.body.starts_with("s400")).count(), 1);
 }

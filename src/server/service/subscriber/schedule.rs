@@ -6,8 +6,8 @@
 //! * While writes succeed, they are sent concurrently, and one that fails is retried later by itself.
 //! * If none succeeds, the destination is *down*. Writes are then sent one at a time, oldest first, until the
 //!   backlog has arrived or new writes threaten to fill the queue. Points matter more than their order.
-//! * A write that fails again although another has succeeded meanwhile is a *suspect*. It holds up no other
-//!   write, and is given up in the end.
+//! * A write that fails again although another has succeeded meanwhile is a *suspect*. No other write waits
+//!   for its success, and it is given up in the end.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +43,8 @@ pub(super) struct Entry<T> {
     number: u64,
     failures: u32,
     strikes: u32,
+    /// Whether it is being sent ahead of its turn.
+    is_probe: bool,
     /// The counts at its last failure.
     seen: Counts,
 }
@@ -97,9 +99,15 @@ impl<T> Schedule<T> {
     }
 
     pub(super) fn push(&mut self, write: T) {
-        let number = self.next_number;
+        self.insert(self.next_number, write);
         self.next_number += 1;
-        self.ready.insert(number, Entry { write, number, failures: 0, strikes: 0, seen: self.counts });
+    }
+
+    fn insert(&mut self, number: u64, write: T) {
+        self.ready.insert(
+            number,
+            Entry { write, number, failures: 0, strikes: 0, is_probe: false, seen: self.counts },
+        );
     }
 
     /// Records that a new write did not fit in the queue.
@@ -114,7 +122,8 @@ impl<T> Schedule<T> {
         self.ordered.as_ref().is_some_and(|ordered| ordered.failures > 0)
     }
 
-    /// Returns a write to send now. The caller passes it to [`Self::finish`] or [`Self::fail`].
+    /// Returns a write to send now. The caller passes it to [`Self::accept`], [`Self::finish`] or
+    /// [`Self::fail`].
     pub(super) fn start(&mut self, now_ns: u64) -> Option<Entry<T>> {
         if self.sending >= self.concurrency {
             return None;
@@ -158,7 +167,7 @@ impl<T> Schedule<T> {
             let untried = later().find(|entry| entry.failures == 0);
             if let Some(probe) = untried.or_else(|| later().min_by_key(|entry| entry.failures)) {
                 let number = probe.number;
-                return self.ready.remove(&number);
+                return self.ready.remove(&number).map(|entry| Entry { is_probe: true, ..entry });
             }
         }
         if now_ns < ordered.resume_ns { None } else { self.ready.remove(&oldest) }
@@ -167,6 +176,18 @@ impl<T> Schedule<T> {
     fn end_attempt(&mut self, entry: &Entry<T>) {
         self.sending -= 1;
         self.sending_suspects -= usize::from(entry.strikes > 0);
+    }
+
+    /// Records that the destination has accepted the write. Returns it, unless it is a probe: that is sent
+    /// again in its turn, so that the older writes do not replace its values.
+    pub(super) fn accept(&mut self, entry: Entry<T>, fill: f64) -> Option<T> {
+        let Entry { number, is_probe, .. } = entry;
+        let write = self.finish(entry, fill);
+        if !is_probe {
+            return Some(write);
+        }
+        self.insert(number, write);
+        None
     }
 
     /// Records that the destination has accepted the write, or refused it for good. `fill` is how full the
@@ -187,7 +208,7 @@ impl<T> Schedule<T> {
     pub(super) fn fail(&mut self, mut entry: Entry<T>, stage: Stage, now_ns: u64) -> Option<T> {
         self.end_attempt(&entry);
         let (is_retry, seen) = (entry.failures > 0, std::mem::replace(&mut entry.seen, self.counts));
-        entry.failures = entry.failures.saturating_add(1);
+        (entry.failures, entry.is_probe) = (entry.failures.saturating_add(1), false);
         entry.strikes +=
             u32::from(is_retry && stage == Stage::Sending && seen.successes < self.counts.successes);
         if entry.strikes == 0 {
@@ -272,8 +293,11 @@ mod tests {
             for (_, entry) in sending.extract_if(.., |attempt| attempt.0 == ms) {
                 is_awake = true;
                 if accepts(entry.write, ms) {
-                    delivered.push(schedule.finish(entry, queued as f64 / CAPACITY as f64));
-                    queued -= 1;
+                    // Only the last delivery of a write decides its place.
+                    if let Some(write) = schedule.accept(entry, queued as f64 / CAPACITY as f64) {
+                        delivered.push(write);
+                        queued -= 1;
+                    }
                 } else if schedule.fail(entry, Stage::Sending, now_ns).is_some() {
                     queued -= 1;
                 }
@@ -298,6 +322,14 @@ mod tests {
         for (concurrency, outage_ms) in [(1, 700..1_000), (1, 700..60_000), (40, 700..60_000)] {
             let load = Load { concurrency, every_ms: 100, writes: 900, latency_ms: 2 };
             assert_eq!(deliver(&load, |_, ms| !outage_ms.contains(&ms)), Vec::from_iter(0..900));
+        }
+    }
+
+    #[test]
+    fn backlog_arrives_in_order_if_failures_are_slow() {
+        for outage_ms in (3_000..30_000).step_by(500) {
+            let load = Load { concurrency: 1, every_ms: 100, writes: 10, latency_ms: 1_000 };
+            assert_eq!(deliver(&load, |_, ms| ms > outage_ms), Vec::from_iter(0..10), "{outage_ms}");
         }
     }
 

@@ -154,10 +154,13 @@ impl Sender {
         let result = self.send_to_any(&entry.write, &mut connections, &mut stage).await;
         self.idle_connections.borrow_mut().push(connections);
         match result {
-            Ok(()) => self.finish(entry),
+            Ok(()) => {
+                let sent = self.schedule.borrow_mut().accept(entry, self.fill());
+                sent.iter().for_each(|lines| self.backlog.remove(lines));
+            }
             Err(Failure::Refused { points, error }) => {
                 self.drops.record(points, &error);
-                self.finish(entry);
+                self.backlog.remove(&self.schedule.borrow_mut().finish(entry, self.fill()));
             }
             Err(Failure::Unavailable(error)) => {
                 let now_ns = self.cores.runtime().monotonic_ns();
@@ -171,11 +174,10 @@ impl Sender {
         self.attempt_ended.raise();
     }
 
-    fn finish(&self, entry: Entry<Lines>) {
+    /// Returns how full the queue is, where 1 is its limit in writes or bytes.
+    fn fill(&self) -> f64 {
         let of_writes = self.backlog.writes() as f64 / self.settings.writes_max() as f64;
-        let fill = of_writes.max(self.backlog.bytes() as f64 / self.bytes_max.get().max(1) as f64);
-        let lines = self.schedule.borrow_mut().finish(entry, fill);
-        self.backlog.remove(&lines);
+        of_writes.max(self.backlog.bytes() as f64 / self.bytes_max.get().max(1) as f64)
     }
 
     /// Gives up the waiting writes of a dropped subscription.
