@@ -348,9 +348,9 @@ test(
       await page.goto(fresh.url + 'ui/')
       await page
         .locator('input[type=file]')
-        .setInputFiles({ name: 'a.csv', mimeType: 'text/csv', buffer: Buffer.from('time,v\n1,2\n') })
-      await page.getByRole('button', { name: 'Confirm' }).click()
-      assert.equal(await page.locator('.toast').textContent(), 'a.csv has rejected lines')
+        .setInputFiles({ name: 'a.txt', mimeType: 'text/plain', buffer: Buffer.from('m v=1 1\nm v= 2\n') })
+      await page.getByRole('dialog').locator('button.main').click()
+      assert.equal(await page.locator('.toast').textContent(), 'a.txt has rejected lines')
       await page.getByRole('listitem').filter({ hasText: '×' }).first().waitFor()
     } finally {
       await fresh.remove()
