@@ -7,10 +7,11 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tidemark_engine::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
+use tidemark_engine::data::{Batch, BatchBuilder};
 use tidemark_engine::index::active::{ActiveIndex, sorted_positions};
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType, Value, series_key};
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, Value, series_key};
 
 const ROWS: usize = 10_000;
 

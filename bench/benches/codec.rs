@@ -11,7 +11,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidemark_engine::codec::{
     CompressionTier, FloatHint, Values, bitpack, decode_column, encode_column, timestamp,
 };
-use tidemark_engine::model::{ColumnData, FieldType, kernel};
+use tidemark_engine::data::{ColumnData, kernel};
+use tidemark_model::FieldType;
 use tsz::stream::{BufferedReader, BufferedWriter};
 use tsz::{DataPoint, Decode, Encode, StdDecoder, StdEncoder};
 

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_lite::future::{block_on, or};
+use tidemark_engine::data::{Batch, BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, Value};
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, Value};
 
 const SECOND: u64 = 1_000_000_000;
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::{Column, ColumnData, Window, kernel};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, ColumnData, FieldType, SeriesKey, TimeRange, Window, kernel};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::scan::source::{FileSource, ShardSources};
 use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter};
+use tidemark_model::{FieldType, SeriesKey, TimeRange};
 
 const HOSTS: usize = 100;
 const FIELDS: usize = 10;

@@ -11,12 +11,13 @@ use std::rc::Rc;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use futures_lite::future::block_on;
+use tidemark_engine::data::{Batch, BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use tidemark_engine::error::Result;
 use tidemark_engine::journal::{Compression, JournalOptions};
-use tidemark_engine::model::varint::{put_varint, zigzag};
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType, ShardGroupId, ShardId, series_key};
 use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay};
+use tidemark_model::varint::{put_varint, zigzag};
+use tidemark_model::{FieldType, series_key};
 
 /// A disk that counts and discards all written bytes.
 #[derive(Clone, Default)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use clap::Args;
-use tidemark_engine::model::ColumnData;
+use tidemark_engine::data::ColumnData;
 use tidemark_tools::tsm1::meta::{Database, Group, InfluxMeta, Policy, Shard};
 use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 

@@ -7,10 +7,11 @@ use std::hint::black_box;
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::{CompressionTier, FloatHint, Values, boolean, float, integer, timestamp};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
+use tidemark_model::FieldType;
 
 /// A reading of this process's CPU clock, which excludes time used by other processes.
 #[derive(Clone, Copy)]

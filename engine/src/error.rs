@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::model::binary::{BinaryCodec, Malformed, take_byte};
+use crate::data::binary::{BinaryCodec, Malformed, take_byte};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

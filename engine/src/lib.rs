@@ -4,7 +4,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | [`model`] | series keys, batches, columns and versions |
+//! | [`data`] | batches, columns and versions |
 //! | [`disk`] | the file I/O traits, with production and simulated implementations |
 //! | [`codec`] | column encodings |
 //! | [`journal`], [`wal`] | a segmented log of records, and the write-ahead log built on it |
@@ -17,7 +17,7 @@
 //! | [`store`] | a core's shards, their shared WAL and the background work |
 //!
 //! They share [`task`] (cooperative yielding and synchronization), [`pool`] (memory accounting),
-//! [`cpu`] (instruction sets), [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
+//! [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
 //!
 //! This crate must not know about task spawning, clocks, sockets, query text or other cores. Callers pass in
 //! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait
@@ -28,13 +28,12 @@ pub mod cache;
 pub mod checksum;
 pub mod codec;
 pub mod compact;
-pub mod cpu;
+pub mod data;
 pub mod disk;
 pub mod error;
 pub mod index;
 pub mod journal;
 pub mod limits;
-pub mod model;
 pub mod pool;
 mod postings;
 mod prefetch;

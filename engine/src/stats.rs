@@ -3,7 +3,9 @@
 
 use std::collections::HashSet;
 
-use crate::model::{ShardId, TimeRange};
+use tidemark_model::TimeRange;
+
+use crate::data::ShardId;
 
 /// Write counters of a shard since the store was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -119,7 +119,7 @@ fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
 #[test]
 fn changing_the_core_count_preserves_data() {
     use std::rc::Rc;
-    use tidemark_engine::model::ShardRef;
+    use tidemark_engine::data::ShardRef;
     use tidemark_engine::store::{Placement, Store, StoreOptions};
 
     let disk = SimDisk::new(5);

@@ -4,10 +4,11 @@
 use std::rc::Rc;
 
 use futures_lite::future::{block_on, poll_once, yield_now, zip};
+use tidemark_engine::data::replica_state::WatermarkAdvance;
+use tidemark_engine::data::{ShardId, ShardRef, TagFilter};
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{ShardId, ShardRef, TagFilter, TimeRange};
 use tidemark_engine::store::{DeleteRequest, Placement, Store, StoreOptions};
+use tidemark_model::TimeRange;
 
 use crate::overwrites::{Event, deliver, replica_options, version};
 use crate::repair::{NOW, Replica, model_of};

@@ -1,9 +1,10 @@
 //! Drops a field on a node without peers. The tests in `overwrites.rs` and `repair.rs` do so on replicas.
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::{FieldSet, ShardGroupId, Version};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{FieldSet, ShardGroupId, TimeRange, Version};
 use tidemark_engine::store::{DeleteRequest, Store};
+use tidemark_model::TimeRange;
 
 use crate::support::{
     Model, Point, SECOND, apply_to_model, field_name, field_with_type, open, options, read_all, run,

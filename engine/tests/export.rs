@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::{Error, Result};
 
 use crate::overwrites::event;

@@ -8,8 +8,8 @@ use std::cell::RefCell;
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
+use tidemark_model::TimeRange;
 
 use crate::support::workload::{History, valid_states, workload};
 use crate::support::{

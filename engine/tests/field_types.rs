@@ -2,11 +2,12 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
+use tidemark_engine::data::ShardGroupId;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{FieldType, ShardGroupId};
 use tidemark_engine::store::Store;
+use tidemark_model::FieldType;
 
 use crate::support::{Point, field_with_type, open, options, run, shard_writes, write};
 

@@ -3,10 +3,11 @@
 use std::cell::Cell;
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::FieldSet;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::{FieldSet, TimeRange};
 use tidemark_engine::store::{DeleteRequest, Store, StoreOptions};
 use tidemark_engine::{Error, Result};
+use tidemark_model::TimeRange;
 
 use crate::support::{
     Model, Point, SECOND, apply_to_model, field_name, normalized, open, options, read_all, run,

@@ -5,11 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
+use tidemark_engine::data::{BatchBuilder, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{
-    BatchBuilder, FieldType, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value, series_key,
-};
 use tidemark_engine::scan::request::{
     ScanChunk, ScanColumn, ScanOutput, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
     SeriesOrder,
@@ -18,6 +15,8 @@ use tidemark_engine::scan::{Scan, query_schema};
 use tidemark_engine::shard::{FILE_BYTES_MAX, SHARD_BYTES_MAX};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
 use tidemark_engine::task::join::join_all;
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use crate::allocator::{measure_freed, measure_peak};
 use crate::support::{SECOND, open, options, register_types, run, run_until_idle};

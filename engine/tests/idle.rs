@@ -5,10 +5,11 @@ use std::task::Poll;
 
 use futures_lite::future::{block_on, zip};
 use tidemark_engine::Error;
+use tidemark_engine::data::BatchBuilder;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, TimeRange, Value};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Step, Store, StoreOptions};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, TimeRange, Value};
 
 use crate::support::{
     Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_background_until,

@@ -10,13 +10,14 @@ use std::pin::pin;
 
 use futures_lite::future::{block_on, poll_once};
 use tidemark_engine::Error;
+use tidemark_engine::data::{BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{BatchBuilder, SeriesKey, ShardGroupId, ShardId, TimeRange, Value};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::{ShardWrite, Store};
 use tidemark_engine::tsm::ColumnSelection;
+use tidemark_model::point::put_value;
+use tidemark_model::{SeriesKey, TimeRange, Value};
 
 use crate::allocator::measure_peak;
 use crate::support::{

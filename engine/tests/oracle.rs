@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
+use tidemark_engine::data::{ShardGroupId, TagFilter};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{FieldType, ShardGroupId, TagFilter, TimeRange};
 use tidemark_engine::store::{DeleteRequest, Store};
+use tidemark_model::{FieldType, TimeRange};
 
 use crate::support::scan::scan;
 use crate::support::{

@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
 use tidemark_engine::Result;
+use tidemark_engine::data::coverage::{Span, Stream};
+use tidemark_engine::data::replica_state::WatermarkAdvance;
+use tidemark_engine::data::{TagFilter, Version};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::coverage::{Span, Stream};
-use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{TagFilter, TimeRange, Version, series_key};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
+use tidemark_model::{TimeRange, series_key};
 
 use crate::drop_field::drop_request;
 use crate::support::scan::scan;

@@ -3,9 +3,9 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::model::series_key::SeriesKey;
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::tsm::TsmWriter;
+use tidemark_model::{FieldType, SeriesKey, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::tsm_sample::{PATH, disk, file_bytes, write};

@@ -2,11 +2,12 @@
 //! when a removal fails.
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::{BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, Value};
 use tidemark_engine::store::{LiveShards, ShardWrite, Store};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, Value};
 
 use crate::support::{
     Point, SECOND, open, options, read_all, read_views, run, run_background_until, run_until_idle, shards,

@@ -3,11 +3,11 @@
 use futures_lite::future::{block_on, yield_now, zip};
 use proptest::prelude::*;
 use tidemark_engine::Result;
+use tidemark_engine::data::ShardRef;
+use tidemark_engine::data::coverage::Coverage;
+use tidemark_engine::data::replica_state::{ReplicaState, WatermarkAdvance};
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::coverage::Coverage;
-use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
 use tidemark_engine::store::{FileOrigin, Store, StoreOptions, Transfer};
 
 use crate::overwrites::{Event, apply, compact_and_read, deliver, event, replica_options, version};

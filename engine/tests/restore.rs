@@ -3,8 +3,8 @@
 use futures_lite::future::{block_on, or};
 use proptest::prelude::*;
 use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::sim::StopMode;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::{Error, Result};
 

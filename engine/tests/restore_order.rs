@@ -1,7 +1,7 @@
 //! Restores the same files into two replicas that receive other changes in between.
 
 use proptest::prelude::*;
-use tidemark_engine::model::{ShardRef, Version};
+use tidemark_engine::data::{ShardRef, Version};
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 
 use crate::overwrites::{Event, event, version};

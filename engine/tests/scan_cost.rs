@@ -2,14 +2,15 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, ColumnData, FieldType, TimeRange};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::scan::source::{FileSource, ShardSources};
 use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter};
 use tidemark_engine::{Error, Result};
+use tidemark_model::{FieldType, TimeRange};
 
 use crate::allocator::ALLOCATIONS;
 

@@ -4,18 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
+use tidemark_engine::data::{BatchBuilder, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{
-    BatchBuilder, FieldSet, FieldType, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,
-    series_key,
-};
 use tidemark_engine::scan::query_schema;
 use tidemark_engine::scan::request::SchemaQueryKind::{Measurements, Schema, Series, TagValues, TopSeries};
 use tidemark_engine::scan::request::{
     MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use crate::support::{SECOND, open, options, register_types, run, run_until_idle};
 

@@ -4,8 +4,8 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
+use tidemark_model::TimeRange;
 
 use crate::support::{
     Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,

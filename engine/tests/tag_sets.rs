@@ -3,13 +3,14 @@
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, ColumnData, FieldType, TimeRange, series_key};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::scan::source::{FileSource, ShardSources};
 use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter};
+use tidemark_model::{FieldType, TimeRange, series_key};
 
 const HOSTS: usize = 4_000;
 const PREFIXES: [&str; 3] = ["m,_name=a", "m,_name=m", "m"];

@@ -1,6 +1,6 @@
 //! Merges and salvages replicas that have restored rows.
 
-use tidemark_engine::model::{ShardRef, Version};
+use tidemark_engine::data::{ShardRef, Version};
 use tidemark_engine::store::upload_id;
 
 use crate::overwrites::{Event, version};

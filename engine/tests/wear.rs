@@ -3,8 +3,8 @@
 use futures_lite::future::block_on;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::{Store, StoreOptions};
+use tidemark_model::TimeRange;
 
 use crate::support::{Point, SECOND, open, read_all, run, run_background_until, shards, write};
 

@@ -216,7 +216,7 @@ fn copy_long_segment(out: &mut [u8], segment: &[u8]) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidemark_engine::cpu::Baseline;
+    use tidemark_model::cpu::Baseline;
 
     use super::super::structure::DelimiterScanner;
     use super::super::{Options, Precision};

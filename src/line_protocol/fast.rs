@@ -18,7 +18,7 @@
 //! A *row layout* is a measurement plus the names and types of a line's fields, in order. A *raw key* is a
 //! series key exactly as the client sent it.
 
-use tidemark_engine::model::{FieldType, series_key};
+use tidemark_model::{FieldType, series_key};
 
 use super::canonical::{Canonicalizer, KeyForm};
 use super::fast_state::{FastPath, Predictor};
@@ -407,7 +407,7 @@ impl<'a> ValueWriter<'a> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidemark_engine::model::varint::put_varint;
+    use tidemark_model::varint::put_varint;
 
     use super::*;
 

@@ -5,7 +5,8 @@
 
 use std::borrow::Borrow;
 
-use tidemark_engine::model::{FieldType, Value, batch, series_key};
+use tidemark_model::point;
+use tidemark_model::{FieldType, Value, series_key};
 
 /// Appends `measurement,tag=value field=value timestamp` without a newline. `key` is a canonical series key.
 pub fn put_point<'a>(
@@ -34,7 +35,7 @@ pub(crate) fn put_row<'a>(
     timestamp: i64,
 ) {
     let fields = fields.map(|(field_type, name)| {
-        let value = batch::take_value(&mut values, field_type);
+        let value = point::take_value(&mut values, field_type);
         (name, value.expect("BUG: row has fewer values than its layout has fields"))
     });
     put_point(out, key, fields, timestamp);

@@ -1,6 +1,6 @@
 //! The fuzz target, which checks that all parsing paths give the same result.
 
-use tidemark_engine::model::series_key;
+use tidemark_model::series_key;
 
 use super::{Options, Parser, Point, Rejection, Scratch, Sink, SinkAction, Step};
 
@@ -44,7 +44,7 @@ impl Sink for ParseOutput {
         assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash does not match the key");
         let mut rest = point.values;
         for (field_type, _) in &point.layout.fields {
-            let length = tidemark_engine::model::batch::value_length(rest, *field_type);
+            let length = tidemark_model::point::value_length(rest, *field_type);
             rest = &rest[length.expect("BUG: value fails to decode")..];
         }
         assert!(rest.is_empty(), "BUG: more values than the row layout has fields");

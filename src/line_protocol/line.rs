@@ -18,8 +18,8 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use memchr::memchr;
-use tidemark_engine::model::varint::{put_varint, zigzag};
-use tidemark_engine::model::{FieldType, series_key};
+use tidemark_model::varint::{put_varint, zigzag};
+use tidemark_model::{FieldType, series_key};
 
 use super::{KEY_BYTES_MAX, Limits, Options, number, quoted};
 

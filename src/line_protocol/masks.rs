@@ -9,8 +9,8 @@ use std::arch::aarch64::*;
 use std::arch::x86_64::*;
 
 #[cfg(target_arch = "x86_64")]
-use tidemark_engine::cpu::Avx2;
-use tidemark_engine::cpu::Baseline;
+use tidemark_model::cpu::Avx2;
+use tidemark_model::cpu::Baseline;
 
 pub(super) const BLOCK_BYTES: usize = 64;
 
@@ -111,7 +111,7 @@ fn scalar_masks(block: &[u8; BLOCK_BYTES]) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::dispatch;
+    use tidemark_model::dispatch;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! The options for parsing a body, and the precision of its timestamps.
 
-use tidemark_engine::model::{TIME_MAX, TIME_MIN};
+use tidemark_model::{TIME_MAX, TIME_MIN};
 
 /// The unit of timestamps in a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

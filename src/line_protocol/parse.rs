@@ -3,8 +3,7 @@
 //!
 //! A row layout is a measurement plus the names and types of a line's fields, in order.
 
-use tidemark_engine::dispatch;
-use tidemark_engine::model::series_key;
+use tidemark_model::{dispatch, series_key};
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
 use super::fast;

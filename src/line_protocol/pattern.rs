@@ -2,7 +2,7 @@
 //!
 //! A row layout is a measurement plus the names and types of a line's fields, in order.
 
-use tidemark_engine::model::FieldType;
+use tidemark_model::FieldType;
 
 use super::limits::FAST_NAME_BYTES_MAX;
 use super::predict::{EXPECTED_BYTES, ExpectedText};

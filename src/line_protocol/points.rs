@@ -9,7 +9,8 @@
 
 use std::borrow::Cow;
 
-use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, batch, series_key};
+use tidemark_model::point;
+use tidemark_model::{TIME_MAX, TIME_MIN, Value, series_key};
 
 use super::format::{put_point, put_row};
 use super::line::is_printable;
@@ -168,7 +169,7 @@ impl Points {
             }
             let name = self.sanitize_name(name);
             extend_signature(&mut self.signature, value.field_type(), &name);
-            batch::put_value(&mut self.values, &value);
+            point::put_value(&mut self.values, &value);
             field_count += 1;
         }
         if field_count > 0 {
@@ -196,7 +197,7 @@ impl Points {
             let layout = RowLayout::from_signature(&[], measurement_id, &self.signature);
             let mut values = &self.values[start..];
             let fields = layout.field_refs().map_while(|(field_type, name)| {
-                batch::take_value(&mut values, field_type).map(|value| (name, value))
+                point::take_value(&mut values, field_type).map(|value| (name, value))
             });
             let fields: Vec<_> = fields.collect();
             let reason = self.add_rejection("duplicate fields".to_owned(), Vec::new());

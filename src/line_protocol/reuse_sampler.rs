@@ -74,7 +74,7 @@ impl ReuseSampler {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::series_key;
+    use tidemark_model::series_key;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //!
 //! `masks` marks them in a bitmask for each block, which is converted to positions here.
 
-use tidemark_engine::dispatch;
+use tidemark_model::dispatch;
 
 use super::masks::{BLOCK_BYTES, Classifier};
 

@@ -8,7 +8,7 @@
 //! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use hashbrown::HashTable;
-use tidemark_engine::model::{FieldType, series_key};
+use tidemark_model::{FieldType, series_key};
 
 use super::pattern::{FieldPattern, RowLayoutPattern};
 use super::reuse_sampler::ReuseSampler;

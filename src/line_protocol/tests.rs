@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use tidemark_engine::model::batch::take_value;
-use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, series_key};
+use tidemark_model::point::take_value;
+use tidemark_model::{TIME_MAX, TIME_MIN, Value, series_key};
 
 use super::*;
 

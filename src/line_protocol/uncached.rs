@@ -7,7 +7,7 @@
 //!
 //! A row layout is a measurement plus the names and types of a line's fields, in order.
 
-use tidemark_engine::model::series_key;
+use tidemark_model::series_key;
 
 use super::canonical::{Canonicalizer, KeyForm};
 use super::fast::{FastResult, read_tail};

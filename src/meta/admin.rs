@@ -4,7 +4,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::quote_ident;
 

@@ -1,7 +1,7 @@
 //! The point in time that a backup covers, shared by the server and the backup tool.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 /// The point in time that a backup covers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -4,8 +4,8 @@
 //! command never acts on whatever has taken the name.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 
 use crate::{ClusterMeta, Command, ContainerName, DropTarget, MetaError};
 

@@ -1,6 +1,6 @@
 //! The state of a restored continuous query, which has to compute the windows since its starting point.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 /// What happens to a result that the target already has for a missed window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

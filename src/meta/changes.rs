@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{ShardGroupId, ShardId};
+use tidemark_engine::data::{ShardGroupId, ShardId};
 
 use crate::data::{ClusterMeta, ShardGroupInfo, ShardInfo};
 use crate::groups::ShardGroups;

@@ -4,7 +4,8 @@
 //! Logs of earlier releases are replayed, so the effect of a released command must never change. Add a new
 //! command instead.
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_model::TimeRange;
 
 use super::binding::{Binding, BoundCommand};
 use super::catch_up::CatchUp;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 
 use crate::data::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
 

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tidemark_engine::model::{
-    DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
+use tidemark_engine::data::{
+    DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, Version,
 };
+use tidemark_model::TimeRange;
 
 use crate::catch_up::CatchUp;
 use crate::groups::ShardGroups;

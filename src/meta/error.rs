@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 
 use super::admin::node_name;
 use super::data::{ClusterMeta, NODES_MAX};

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{RetentionPolicyId, series_key};
+use tidemark_engine::data::RetentionPolicyId;
+use tidemark_engine::data::binary::encode;
+use tidemark_model::series_key;
 
 use crate::data::{ClusterMeta, DatabaseInfo, FormerName};
 
@@ -65,7 +66,7 @@ impl ClusterMeta {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::NodeId;
+    use tidemark_engine::data::NodeId;
 
     use super::*;
     use crate::apply::apply;

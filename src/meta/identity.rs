@@ -3,10 +3,10 @@
 //! The random token is saved before the node asks to join, and the cluster always maps the same token to the
 //! same node ID. The identity therefore survives changes of host name and address.
 
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Replay};
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::{Error, Result, binary_struct};
 
 const DIR: &str = "node";

@@ -1,6 +1,7 @@
 //! Reports of possible data loss, which `SHOW LOSS` lists until an administrator acknowledges them.
 
-use tidemark_engine::model::{NodeId, ShardId, TimeRange};
+use tidemark_engine::data::{NodeId, ShardId};
+use tidemark_model::TimeRange;
 
 /// The unacknowledged reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

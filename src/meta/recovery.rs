@@ -4,7 +4,7 @@
 //! indexes and ids of the two histories are never compared, whatever the former members have done since.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::data::{ClusterMeta, NodeInfo};
 

@@ -7,10 +7,10 @@
 use std::fmt;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::BinaryCodec;
-use tidemark_engine::model::series_key;
+use tidemark_engine::data::binary::BinaryCodec;
 use tidemark_influxql::ast::{Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
+use tidemark_model::series_key;
 
 use crate::data::ClusterMeta;
 use crate::error::MetaError;

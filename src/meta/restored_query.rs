@@ -1,6 +1,6 @@
 //! The starting point of a restored continuous query, and how a tool follows its progress.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use crate::catch_up::{CatchUp, ExistingResults};
 use crate::data::{ClusterMeta, ContinuousQueryRun};

@@ -1,7 +1,8 @@
 //! Pure functions that compute the time ranges of shard groups and the placement of their shards.
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, ShardGroupId, TIME_MAX};
+use tidemark_engine::data::{NodeId, ShardGroupId};
+use tidemark_model::TIME_MAX;
 
 use super::data::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner};
 use super::topology::Topology;
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn extreme_timestamps_have_groups() {
-        for timestamp in [tidemark_engine::model::TIME_MIN, -1, 0, TIME_MAX] {
+        for timestamp in [tidemark_model::TIME_MIN, -1, 0, TIME_MAX] {
             let (start, end) = bounds(timestamp, 7 * DAY);
             assert!(start <= timestamp && timestamp < end, "{timestamp}");
         }

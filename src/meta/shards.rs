@@ -1,6 +1,7 @@
 //! Shard groups, their shards, and the owners of each shard.
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_model::TimeRange;
 
 /// All shards of one retention policy for `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! What operators have decided about the placement of replicas. It is empty at feature level 0.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::data::{ClusterMeta, NodeInfo};
 

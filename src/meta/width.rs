@@ -31,7 +31,7 @@ impl ClusterMeta {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::TimeRange;
+    use tidemark_model::TimeRange;
 
     use super::*;
 

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
-use tidemark_engine::model::{Value, series_key};
 use tidemark_influxql::{ResolvedStatement, Statement, parse_query, parse_statement};
+use tidemark_model::{Value, series_key};
 
 use super::result::CollectingSink;
 use super::source::memory::MemorySource;

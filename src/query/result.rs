@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::request::Groups;
 
 use super::error::Result;

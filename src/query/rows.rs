@@ -3,9 +3,10 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn};
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
 pub(crate) use tidemark_engine::scan::filter::take_rows as take;
 use tidemark_engine::scan::request::Groups;
+use tidemark_model::FieldType;
 
 /// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,8 +3,9 @@
 use std::pin::Pin;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::data::Column;
 use tidemark_influxql::ast::{Fill, SelectStatement};
+use tidemark_model::FieldType;
 
 use super::bind::bind;
 use super::compile::compile;

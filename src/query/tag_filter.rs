@@ -1,6 +1,6 @@
 //! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
-use tidemark_engine::model::TagFilter;
+use tidemark_engine::data::TagFilter;
 use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, Regex};
 
 use super::compile::walk::{find_map, references};

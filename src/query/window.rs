@@ -3,8 +3,9 @@
 use tidemark_calendar::arithmetic::from_local_ns;
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::{TimeRange, Window};
+use tidemark_engine::data::Window;
 use tidemark_influxql::duration::{DAY, MONTH_MAX, SECOND};
+use tidemark_model::TimeRange;
 
 /// The earliest and latest timestamps of a query, both inclusive.
 pub const MIN_TIME: i64 = i64::MIN + 2;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use tidemark::write::Consistency;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::coverage::Span;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::coverage::Span;
-use tidemark_engine::model::{NodeId, SeriesKey};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::LossCause;
+use tidemark_model::SeriesKey;
 
 use crate::cluster::{NODES, World};
 use crate::node::{Node, Topology};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{One, Quorum};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::cluster::World;
 use crate::outages::{node, start_stable_cluster};

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency;
+use tidemark_engine::data::BatchBuilder;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{BatchBuilder, SeriesKey, Value};
 use tidemark_engine::store::ShardWrite;
+use tidemark_model::point::put_value;
+use tidemark_model::{SeriesKey, Value};
 use tidemark_query::result::Cell;
 use tidemark_runtime::sim::Simulation;
 

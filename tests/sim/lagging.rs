@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, Any, One, Quorum};
-use tidemark_engine::model::{NodeId, TimeRange};
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{Command, DeleteTarget};
+use tidemark_model::TimeRange;
 
 use crate::cluster::World;
 use crate::node::Node;

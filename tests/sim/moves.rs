@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_lite::future::{or, zip};
 use tidemark::write::Consistency;
-use tidemark_engine::model::{NodeId, SeriesKey, ShardGroupId};
+use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
 use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerChange, ShardInfo, ShardOwner};
+use tidemark_model::SeriesKey;
 
 use crate::cluster::{NODES, World};
 use crate::field_types::{accepts, cells};

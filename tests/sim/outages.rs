@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, One, Quorum};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 use tidemark_query::result::Cell;
 

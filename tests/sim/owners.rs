@@ -8,10 +8,11 @@ use tidemark::cluster::replication::remote_write::{
     encode_fields_request,
 };
 use tidemark::cluster::{Handshaker, Peers, RpcAuth};
+use tidemark_engine::data::{Batch, BatchBuilder};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, Value};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, Value};
 use tidemark_net::socket::sim::{Faults, Network};
 use tidemark_runtime::sim::Simulation;
 

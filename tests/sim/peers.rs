@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures_lite::future::{or, yield_now};
 use tidemark::cluster::{NodeState, Nodes, Responder, ResponseStream, RpcError, RpcMethod};
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::{ClusterMeta, Command, PendingDelete};
 use tidemark_query::result::{Cell as ResultCell, CollectingSink};
 use tidemark_runtime::sim::Simulation;

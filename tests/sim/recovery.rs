@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{self, All, One};
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_meta::LossCause;
 use tidemark_meta::store::recover::RecoveryPlan;
+use tidemark_model::TimeRange;
 use tidemark_query::result::Cell;
 
 use crate::anti_entropy::sleep;

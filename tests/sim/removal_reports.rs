@@ -1,7 +1,7 @@
 //! Tests of what `SHOW LOSS` says after a dead node is removed.
 
 use tidemark::write::Consistency::All;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::Command;
 
 use crate::field_types::cells;

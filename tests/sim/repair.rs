@@ -4,10 +4,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark::write::Consistency;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::coverage::Span;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::coverage::Span;
-use tidemark_engine::model::{NodeId, SeriesKey};
 use tidemark_engine::store::ShardWrite;
+use tidemark_model::SeriesKey;
 
 use crate::cluster::{NODES, World, with_large_stack};
 use crate::owners::row;

@@ -9,11 +9,12 @@ use std::time::Duration;
 use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{Column, ShardRef};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{Column, FieldType, SeriesKey, ShardRef, Value};
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::tsm::TsmWriter;
+use tidemark_model::{FieldType, SeriesKey, Value};
 use tidemark_query::result::Cell;
 
 use crate::anti_entropy::{owners, sleep};

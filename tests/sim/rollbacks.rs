@@ -1,8 +1,8 @@
 //! Tests of replicas that are restored from a snapshot of their node's current process.
 
 use tidemark::write::Consistency;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::LossCause;
 use tidemark_meta::codec::{decode_meta, encode_meta};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidemark::write::Consistency::All;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::anti_entropy::sleep;
 use crate::cluster::{NODES, World};

@@ -4,13 +4,14 @@
 //! Stored rows never change or move, so a cursor returns the rows that existed when it was created, whatever
 //! is inserted or deleted later.
 
+use tidemark_model::TimeRange;
+
 use super::encoding::{expect_row_header, is_chunk_sorted, le_i64, le_u32, read_span};
 use super::{
     CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, READ_AHEAD_BYTES,
     RowList,
 };
 use crate::index::active::{RowLayoutPosition, SeriesIndex};
-use crate::model::TimeRange;
 use crate::prefetch::prefetch;
 
 /// Estimated nanoseconds to reach a chunk, which usually misses the CPU cache, and to pass one row.

@@ -5,14 +5,15 @@
 //!
 //! Until a part is complete, columns that the latest rows do not have may be shorter than the others.
 
+use tidemark_model::varint::unzigzag;
+
 use super::Cache;
 use super::chunks::RowLocation;
 use super::encoding::{expect_bytes, expect_string, skip_varints, varint_at};
 use super::plan::{Operation, Planner};
+use crate::data::{Column, ColumnData, Rows, versions};
 use crate::index::active::ActiveIndex;
 use crate::limits::{CHUNK_BYTES_MAX, rows_max};
-use crate::model::varint::unzigzag;
-use crate::model::{Column, ColumnData, Rows, versions};
 
 /// Limits on a run, which keep it in the CPU's first-level cache.
 const RUN_ROWS_MAX: usize = 128;

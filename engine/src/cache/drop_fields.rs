@@ -5,8 +5,8 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use super::Cache;
+use crate::data::{FieldSet, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex};
-use crate::model::{FieldSet, Version};
 
 impl Cache {
     /// Removes `fields` from the rows of a series, and the rows that have no other field. If `before` is set,

@@ -1,7 +1,8 @@
 //! Reads and writes the bytes of cached rows and chunks. The [parent module](super) draws their layout.
 
+use tidemark_model::varint::{take_varint, unzigzag, varints_length, write_varints, zigzag};
+
 use crate::index::active::RowLayoutPosition;
-use crate::model::varint::{take_varint, unzigzag, varints_length, write_varints, zigzag};
 
 /// The lowest and the highest bit of every byte of a word.
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
@@ -207,8 +208,9 @@ impl RowHeader {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::varint::put_varint;
+
     use super::*;
-    use crate::model::varint::put_varint;
 
     #[test]
     fn any_number_of_varints_is_skipped() {

@@ -3,10 +3,11 @@
 //! The result affects only speed, because the caller reads the rest of the range if it needs more rows. A
 //! search can therefore count duplicate timestamps, and can stop at any time.
 
+use tidemark_model::TimeRange;
+
 use super::Cache;
 use super::read::STEP_NS;
 use crate::index::active::SeriesIndex;
-use crate::model::TimeRange;
 
 /// A search pays off only if the series has this many times more rows than are needed.
 const SEARCH_FACTOR: usize = 4;

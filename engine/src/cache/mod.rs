@@ -49,11 +49,13 @@ mod row_stats;
 
 use std::ops::AddAssign;
 
+use tidemark_model::TimeRange;
+use tidemark_model::point::{copy_values, value_length};
+use tidemark_model::varint::{take_varint, varints_length, write_varints};
+
+use crate::data::{Batch, Version};
 use crate::index::active::{ActiveIndex, NO_POSITION, RowLayout, RowLayoutPosition, SeriesIndex};
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::batch::{copy_values, value_length};
-use crate::model::varint::{take_varint, varints_length, write_varints};
-use crate::model::{Batch, TimeRange, Version};
 use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use encoding::{RowHeader, extend_tail_span, write_span};

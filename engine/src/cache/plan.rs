@@ -7,10 +7,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::{HashMap, HashTable};
+use tidemark_model::FieldType;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::data::{Column, Field, Rows, versions};
 use crate::index::active::{RowLayout, RowLayoutPosition, are_equal};
-use crate::model::{Column, Field, FieldType, Rows, versions};
 
 /// Maximum number of operations to retain, in case every row has a different row layout.
 const OPERATIONS_MAX: usize = 4096;

@@ -8,11 +8,13 @@
 //! it began. To bound memory, a long series is returned in *parts* of consecutive rows, and a list that is
 //! known to be sorted is located only a step ahead of decoding.
 
+use tidemark_model::TimeRange;
+
 use super::Cache;
 use super::chunks::{ListCursor, RowLocation};
 use super::decode::Decoder;
+use crate::data::{IncrementalSort, Rows, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex};
-use crate::model::{IncrementalSort, Rows, TimeRange, Version};
 
 /// A step ends once it has done about this many nanoseconds of work.
 pub(super) const STEP_NS: u64 = 50_000;

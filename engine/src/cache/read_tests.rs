@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_model::point::put_value;
+use tidemark_model::{SeriesKey, Value};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::read::STEP_NS;
 use super::*;
+use crate::data::{BatchBuilder, Rows, versions};
 use crate::limits::CELLS_MAX;
-use crate::model::batch::put_value;
-use crate::model::{BatchBuilder, Rows, SeriesKey, Value, versions};
 
 type Fields = Vec<(Vec<u8>, Value)>;
 type Table = Vec<(i64, BTreeMap<Vec<u8>, Value>)>;

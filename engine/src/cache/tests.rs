@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, Value};
 
 use super::*;
-use crate::model::batch::put_value;
-use crate::model::{BatchBuilder, Column, ColumnData, FieldType, SeriesKey, Value};
+use crate::data::{BatchBuilder, Column, ColumnData};
 
 /// Series number, timestamp, and the arguments to [`value`] for each field.
 type Point = (u8, i64, Vec<(u8, i64)>);
@@ -184,7 +185,7 @@ fn single_row_series_uses_under_100_bytes() {
     for n in 0..100_000u32 {
         let key = format!("m,t={n}");
         let mut builder = BatchBuilder::new();
-        let series = builder.add_series(crate::model::series_key::hash(key.as_bytes()), key.as_bytes());
+        let series = builder.add_series(tidemark_model::series_key::hash(key.as_bytes()), key.as_bytes());
         let layout = builder.add_layout(b"m", [(FieldType::Float, b"v".as_slice())].into_iter());
         builder.add_row(series, layout, 1_700_000_000_000_000_000 + i64::from(n), &1.5f64.to_le_bytes());
         cache.insert(&mut index, &builder.finish(1, 1));

@@ -15,11 +15,12 @@
 
 use std::mem::ManuallyDrop;
 
+use tidemark_model::dispatch;
+
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::lanes::{Lanes, SHIFT_ORDER, Simd, Transform};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 use super::{DecodeError, Prefix, SmallBuf, integer};
-use crate::dispatch;
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];

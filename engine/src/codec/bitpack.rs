@@ -7,9 +7,10 @@
 
 use std::mem::MaybeUninit;
 
+use tidemark_model::dispatch;
+
 use super::lanes::{Lanes, Simd, each};
 use super::{DecodeError, Prefix};
-use crate::dispatch;
 
 /// Returns the number of bits needed to represent `value`.
 #[inline]

@@ -8,9 +8,10 @@
 use pco::ChunkConfig;
 use pco::data_types::Number;
 use pco::wrapped::{FileCompressor, FileDecompressor};
+use tidemark_model::FieldType;
 
 use super::{DecodeError, Values};
-use crate::model::{ColumnData, FieldType};
+use crate::data::ColumnData;
 
 /// The first byte of a cold column. Hot encodings are numbered from 0.
 pub(crate) const PCO: u8 = 128;

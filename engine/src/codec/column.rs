@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
+use tidemark_model::FieldType;
+
 use super::{DecodeError, FloatHint, Prefix, SmallBuf, Values, boolean, cold, float, integer, string};
-use crate::model::{Column, ColumnData, FieldType, StringColumn};
+use crate::data::{Column, ColumnData, StringColumn};
 
 /// The trade-off between decoding speed and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,8 +1,9 @@
 //! Delta encoding with wrapping arithmetic, which is exact for all `i64` values and for `u64` cast to `i64`.
 
+use tidemark_model::dispatch;
+
 use super::SmallBuf;
 use super::lanes::{Lanes, Simd, Transform, each};
-use crate::dispatch;
 
 /// Replaces `out` with the `values.len() - 1` deltas and returns their minimum and maximum.
 pub(crate) fn differences(values: &[i64], out: &mut SmallBuf<i64>) -> (i64, i64) {

@@ -11,7 +11,7 @@ use super::DecodeError;
 use super::bitpack::{pack, unpack, width_of};
 use super::string::{put_list, take_list};
 use super::varint::{put_varint, take_byte, take_count};
-use crate::model::StringColumn;
+use crate::data::StringColumn;
 
 /// Returns the distinct strings in order of first appearance and the id of each value. Returns `None` if more
 /// than half of the values are distinct.

@@ -12,12 +12,13 @@
 //! Each block uses the smallest encoding. If sizes are equal, it uses the one listed first, which decodes
 //! faster.
 
+use tidemark_model::dispatch;
+
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
 use super::varint::{expect_end, put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
 use super::{DecodeError, Prefix, SmallBuf, patched};
-use crate::dispatch;
 
 const CONSTANT: u8 = 0;
 const FRAME: u8 = 1;

@@ -7,10 +7,11 @@
 //! Positions are packed at the bit width of the value count. The low-bit width is chosen from a histogram of
 //! the values' widths.
 
+use tidemark_model::dispatch;
+
 use super::bitpack::{get_at_bit, pack, packed_len, unpack_prefix, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 use super::{DecodeError, Prefix};
-use crate::dispatch;
 
 /// The number of values at each bit width.
 pub(crate) type Histogram = [u32; 65];

@@ -24,9 +24,10 @@ impl Prefix {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidemark_model::FieldType;
 
     use crate::codec::{CompressionTier, FloatHint, Values, decode_range, encode_column};
-    use crate::model::{Column, ColumnData, FieldType};
+    use crate::data::{Column, ColumnData};
 
     proptest! {
         #[test]

@@ -7,7 +7,7 @@
 
 use super::varint::{expect_end, put_varint, take_byte, take_bytes, take_count, take_length};
 use super::{DecodeError, dictionary};
-use crate::model::StringColumn;
+use crate::data::StringColumn;
 
 const LIST: u8 = 0;
 const DICTIONARY: u8 = 1;

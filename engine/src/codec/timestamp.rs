@@ -15,6 +15,8 @@
 
 use std::ops::Range;
 
+use tidemark_model::{TimeRange, dispatch};
+
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{PrefixSum, min_max};
 use super::lanes::{Simd, map_in_place};
@@ -22,8 +24,7 @@ use super::varint::{
     expect_end, put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag,
 };
 use super::{DecodeError, SmallBuf, integer};
-use crate::dispatch;
-use crate::model::{TimeRange, keep_range};
+use crate::data::keep_range;
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;

@@ -1,6 +1,6 @@
 //! The borrowed input of the column encoders.
 
-use crate::model::{ColumnData, StringColumn};
+use crate::data::{ColumnData, StringColumn};
 
 /// The non-null values of one column of a block.
 #[derive(Debug, Clone, Copy)]

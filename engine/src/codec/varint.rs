@@ -8,13 +8,13 @@
 
 use super::DecodeError;
 
-pub use crate::model::varint::{put_varint, unzigzag, zigzag};
+pub use tidemark_model::varint::{put_varint, unzigzag, zigzag};
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
 #[inline]
 pub(crate) fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
-    crate::model::varint::take_varint(bytes).ok_or(DecodeError("invalid varint"))
+    tidemark_model::varint::take_varint(bytes).ok_or(DecodeError("invalid varint"))
 }
 
 /// Reads a varint count. Fails if it exceeds `max`.

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use crate::cache::{Cache, ReadSelection, SeriesReader};
 use crate::compact::snapshot::{prefetch_series, read_chunk};
+use crate::data::{Rows, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
-use crate::model::{Rows, Version};
 use crate::task::YieldBudget;
 
 /// Selects all rows and fields of a series, including versions.

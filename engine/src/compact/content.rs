@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use tidemark_model::{TimeRange, series_key};
+
 use crate::cache::ReadSelection;
 use crate::compact::gap::{Gap, Provenance};
 use crate::compact::input::decode_rows;
@@ -13,10 +15,10 @@ use crate::compact::manifest::FileEntry;
 use crate::compact::ordering::merge_rows;
 use crate::compact::snapshot::estimate_work;
 use crate::compact::tombstone::{Tombstone, masks};
+use crate::data::Rows;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::active::SeriesIndex;
-use crate::model::{Rows, TimeRange, series_key};
 use crate::shard::CacheView;
 use crate::task::YieldBudget;
 use crate::tsm::{BlockEntry, Schema, SeriesCursor, TsmReader};

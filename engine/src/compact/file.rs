@@ -3,10 +3,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use crate::compact::manifest::FileEntry;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::TimeRange;
 use crate::tsm::{BlockCache, DerivedValues, TAIL_BYTES, TsmFile, TsmReader};
 
 /// A TSM file of a shard, shared by the shard and the scans that are reading it. After a compaction replaces

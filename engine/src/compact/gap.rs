@@ -1,7 +1,9 @@
 //! The rows that an unreadable part of a file may have held.
 
+use tidemark_model::TimeRange;
+
 use crate::compact::manifest::FileEntry;
-use crate::model::{Rows, TimeRange};
+use crate::data::Rows;
 
 #[derive(Clone)]
 pub(crate) struct Gap {

@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use crate::compact::file::ShardFile;
 use crate::compact::merge::CompactionCounts;
+use crate::data::versions::is_version_column;
+use crate::data::{Field, Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::versions::is_version_column;
-use crate::model::{Field, Rows, Version};
 use crate::tsm::{BlockEntry, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
 
 /// Approximate in-memory size of a block entry.

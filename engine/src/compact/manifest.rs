@@ -27,15 +27,16 @@
 //!     varint base
 //! ```
 
+use tidemark_model::varint::{put_varint, take_varint, unzigzag, zigzag};
+
 use crate::checksum;
 use crate::compact::tombstone::{Predicate, Tombstone, take_byte};
+use crate::data::Version;
+use crate::data::batch::le_u32;
+use crate::data::binary::BinaryCodec;
+use crate::data::replica_state::SavedCoverage;
 use crate::disk::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::Version;
-use crate::model::batch::le_u32;
-use crate::model::binary::BinaryCodec;
-use crate::model::replica_state::SavedCoverage;
-use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 
 const MAGIC: &[u8; 4] = b"TMMF";
 const FORMAT: u32 = 1;
@@ -274,9 +275,10 @@ pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, seq
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::TimeRange;
+
     use super::*;
-    use crate::model::TimeRange;
-    use crate::model::coverage::Span;
+    use crate::data::coverage::Span;
 
     fn manifest() -> Manifest {
         let file = |id| FileEntry {

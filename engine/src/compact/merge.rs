@@ -23,6 +23,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
+use tidemark_model::{FieldType, TimeRange};
 
 use crate::cache::Cache;
 use crate::codec::CompressionTier;
@@ -34,10 +35,10 @@ use crate::compact::plan::FILES_MIN;
 use crate::compact::small::SmallRows;
 use crate::compact::snapshot::{estimate_work, write_rows};
 use crate::compact::tombstone::{Mask, Tombstone, masks};
+use crate::data::{Column, Rows, Version, split_for_merge};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
-use crate::model::{Column, FieldType, Rows, TimeRange, Version, split_for_merge};
 use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockCache, FileMeta, TsmWriter};

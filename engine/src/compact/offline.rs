@@ -2,13 +2,15 @@
 
 use std::rc::Rc;
 
+use tidemark_model::{TimeRange, series_key};
+
 use crate::codec::CompressionTier;
 use crate::compact::content::{Content, ContentReader};
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::{Merge, VersionFilter};
+use crate::data::Rows;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Rows, TimeRange, series_key};
 use crate::pool::Pool;
 use crate::shard::FileSet;
 use crate::task::YieldBudget;

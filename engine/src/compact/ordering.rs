@@ -1,7 +1,7 @@
 //! A yielding variant of `Rows::sort_and_deduplicate`. The functions own their rows, so canceling one leaves
 //! no partly sorted state behind.
 
-use crate::model::{Column, Field, IncrementalSort, Rows};
+use crate::data::{Column, Field, IncrementalSort, Rows};
 use crate::task::YieldBudget;
 
 /// Inputs with up to this many values, including timestamps, are sorted without yielding. That takes at most
@@ -51,9 +51,9 @@ pub(crate) async fn sort_rows(mut rows: Rows, yield_budget: &YieldBudget) -> Row
 #[cfg(test)]
 mod tests {
     use futures_lite::future::{block_on, poll_once};
+    use tidemark_model::{FieldType, Value};
 
     use super::*;
-    use crate::model::{FieldType, Value};
 
     /// Builds rows in which every third row has no first field and every fifth row has no second field.
     fn rows_at(times: impl Iterator<Item = i64>) -> Rows {

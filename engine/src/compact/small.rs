@@ -5,11 +5,12 @@
 //! are then concatenated into buffers that are reused for every series.
 
 use smallvec::SmallVec;
+use tidemark_model::FieldType;
 
 use crate::compact::input::CompactionInput;
+use crate::data::{Column, Rows};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Column, FieldType, Rows};
 use crate::tsm::{FieldId, TsmWriter};
 
 /// The rows of one series. The column buffers are reused if the next series has the same fields.

@@ -9,10 +9,10 @@ use smallvec::SmallVec;
 
 use crate::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
 use crate::codec::CompressionTier;
+use crate::data::{Column, Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
-use crate::model::{Column, Rows, Version};
 use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};

@@ -22,12 +22,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+use tidemark_model::varint::{put_prefixed, take_prefixed};
+use tidemark_model::{TimeRange, series_key};
+
+use crate::data::binary::BinaryCodec;
+use crate::data::coverage::Span;
+use crate::data::{FieldSet, Rows, TagFilter, Version};
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
-use crate::model::binary::BinaryCodec;
-use crate::model::coverage::Span;
-use crate::model::varint::{put_prefixed, take_prefixed};
-use crate::model::{FieldSet, Rows, TagFilter, TimeRange, Version, series_key};
 use crate::tsm::{FileMeta, InputDigest};
 
 /// Selects the rows that a delete applies to.
@@ -268,8 +270,9 @@ pub(crate) fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::SeriesKey;
+
     use super::*;
-    use crate::model::SeriesKey;
 
     fn predicate() -> Predicate {
         Predicate {

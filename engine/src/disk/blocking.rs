@@ -155,10 +155,11 @@ impl DiskFile for BlockingFile {
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
+    use tidemark_model::FieldType;
 
     use super::*;
     use crate::codec::CompressionTier;
-    use crate::model::{Column, ColumnData, FieldType};
+    use crate::data::{Column, ColumnData};
     use crate::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 
     #[test]

@@ -15,12 +15,13 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_model::FieldType;
 
 use super::slots::Slots;
 use super::tag_hashes::{TAG_HASH_BYTES_PER_SERIES, TagHashes};
+use crate::data::batch::shared_prefix;
+use crate::data::{Batch, Field, FieldSet, RowLayoutRef, SeriesTable};
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
-use crate::model::batch::shared_prefix;
-use crate::model::{Batch, Field, FieldSet, FieldType, RowLayoutRef, SeriesTable};
 use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
@@ -588,9 +589,10 @@ fn layout_key<'a>(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidemark_model::series_key;
 
     use super::*;
-    use crate::model::{BatchBuilder, series_key};
+    use crate::data::BatchBuilder;
 
     #[test]
     fn position_is_found_only_by_its_own_key() {

@@ -21,10 +21,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
 use hashbrown::{HashMap, HashSet};
+use tidemark_model::FieldType;
 
 pub use super::group_types::{FieldDefinition, GroupTypes, UnknownFields};
 use super::group_types::{KnownType, MeasurementFields};
-use crate::model::{Batch, FieldSet, FieldType, IdSet, ShardGroupId};
+use crate::data::{Batch, FieldSet, IdSet, ShardGroupId};
 use crate::pool::{MemoryCharge, Pool};
 
 /// The cache keeps this fraction of the index pool, which leaves most of it to the active series. Its largest
@@ -430,9 +431,11 @@ async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::point::put_value;
+    use tidemark_model::{SeriesKey, Value};
+
     use super::*;
-    use crate::model::batch::put_value;
-    use crate::model::{BatchBuilder, SeriesKey, Value};
+    use crate::data::BatchBuilder;
 
     const GROUP: ShardGroupId = ShardGroupId(1);
 

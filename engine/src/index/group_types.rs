@@ -1,9 +1,10 @@
 //! The field types of one shard group, and the memory that they use.
 
 use hashbrown::HashMap;
+use tidemark_model::FieldType;
 
+use crate::data::FieldSet;
 use crate::limits::{FIELD_REQUEST_BYTES_MAX, FIELD_REQUEST_FIELDS_MAX};
-use crate::model::{FieldSet, FieldType};
 
 /// One field of one measurement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -6,10 +6,12 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 
+use tidemark_model::series_key;
+use tidemark_model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
+
+use crate::data::TagFilter;
+use crate::data::binary::BinaryCodec;
 use crate::error::{Error, Result};
-use crate::model::binary::BinaryCodec;
-use crate::model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
-use crate::model::{TagFilter, series_key};
 use crate::task::YieldBudget;
 
 /// Size limit of a compiled regular expression.
@@ -258,8 +260,9 @@ fn take_filter_with_depth(bytes: &mut &[u8], remaining_depth: usize) -> Option<T
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::SeriesKey;
+
     use super::*;
-    use crate::model::SeriesKey;
 
     #[test]
     fn missing_tag_matches_as_empty_string() {

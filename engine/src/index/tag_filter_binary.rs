@@ -3,8 +3,8 @@
 //! Tombstones and the WAL use different numbers for the same variants (see
 //! [`put_filter`](super::tag_filter::put_filter)). Both encodings are stored on disk, so neither can change.
 
-use crate::model::TagFilter;
-use crate::model::binary::{BinaryCodec, Malformed, take_byte};
+use crate::data::TagFilter;
+use crate::data::binary::{BinaryCodec, Malformed, take_byte};
 
 /// Filters nested deeper than this are rejected as malformed. The parser's own limit is lower.
 const FILTER_DEPTH_MAX: u32 = 256;

@@ -6,11 +6,11 @@
 
 use std::cell::RefCell;
 
+use tidemark_model::series_key;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::active::{ActiveIndex, SeriesIndex};
 use super::tag_filter::{MEASUREMENT, TagMatcher};
-use crate::model::series_key;
 use crate::task::YieldBudget;
 
 /// Maximum number of tags with hashes. The least recently used is replaced.
@@ -135,7 +135,7 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-    use crate::model::TagFilter::{self, And, Or};
+    use crate::data::TagFilter::{self, And, Or};
 
     #[test]
     fn equality_filters_rule_out_series_while_more_are_added() {

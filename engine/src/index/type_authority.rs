@@ -12,15 +12,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use tidemark_model::FieldType;
+use tidemark_model::varint::{put_prefixed, take_prefixed};
+
 use crate::compact::tombstone::take_byte;
+use crate::data::binary::BinaryCodec;
+use crate::data::{FieldSet, ShardGroupId};
 use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypes, GroupPin};
 use crate::index::group_types::{GroupTypes, KnownType};
 use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
-use crate::model::binary::BinaryCodec;
-use crate::model::varint::{put_prefixed, take_prefixed};
-use crate::model::{FieldSet, FieldType, ShardGroupId};
 use crate::task::{LocalMutex, YieldBudget};
 
 /// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields

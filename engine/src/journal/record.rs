@@ -18,9 +18,9 @@ use std::ops::Range;
 
 use super::Compression;
 use crate::checksum;
+use crate::data::batch::{le_u32, le_u64};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use crate::error::{Error, Result};
-use crate::model::batch::{le_u32, le_u64};
 
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 

@@ -3,8 +3,8 @@
 
 use super::groups::Groups;
 use super::summary::WindowSummary;
+use crate::data::{Column, ColumnData, StringColumn, kernel};
 use crate::limits::rows_max;
-use crate::model::{Column, ColumnData, StringColumn, kernel};
 
 /// Chunks are joined only while they are smaller than this, which is the size of a message between cores.
 const JOINED_BYTES_MAX: u64 = 64 << 10;

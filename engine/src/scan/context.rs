@@ -1,11 +1,12 @@
 //! What every step of a scan needs to read a series.
 
+use tidemark_model::TimeRange;
+
 use super::budget::Budget;
 use super::projection::{Batch, Projection, SeriesProjection};
 use super::source::{LimitHint, Sources, UNCHARGED_BYTES_MAX, UnreadBlock};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 
 /// Approximate fixed cost in nanoseconds of each block or batch that a cursor returns, and of each of its
 /// columns.

@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 
 use smallvec::SmallVec;
+use tidemark_model::{FieldType, series_key};
 
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::projection::{OutputRows, convert_column};
 use super::request::{Derivation, Expr};
+use crate::data::{Column, ColumnData};
 use crate::error::{Error, Result};
-use crate::model::{Column, ColumnData, FieldType, series_key};
 
 /// The compiled derivations of a scan.
 pub struct Derivations(Vec<Step>);

@@ -3,7 +3,7 @@
 //!
 //! The caller determines the order first, so that each column can be copied in one simple loop.
 
-use crate::model::{Bitmap, Column, ColumnData, StringColumn};
+use crate::data::{Bitmap, Column, ColumnData, StringColumn};
 
 /// A chunk index and a row index within that chunk.
 pub type RowRef = (u32, u32);
@@ -80,8 +80,9 @@ fn gather_strings(chunks: &[&Column], order: &[RowRef]) -> StringColumn {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::{FieldType, Value};
+
     use super::*;
-    use crate::model::{FieldType, Value};
 
     fn column(field_type: FieldType, values: &[Option<Value>]) -> Column {
         let mut column = Column::empty(field_type);

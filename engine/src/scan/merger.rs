@@ -20,9 +20,9 @@ use super::projection::{Batch, OutputRows};
 use super::request::{Groups, ScanChunk, ScanGroup};
 use super::rows::{Buffers, SeriesReader, VALUE_NS, gather_rows};
 use super::source::SeriesRef;
+use crate::data::StringColumn;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::StringColumn;
 
 /// Minimum number of rows that a merge buffers per series when memory is short. Each refill reads the block
 /// again, but multiple passes would read it at least as often.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::chunk::chunk_rows;
 use super::projection::OutputRows;
 use super::request::{Groups, ScanChunk, ScanGroup};
-use crate::model::StringColumn;
+use crate::data::StringColumn;
 
 /// A chunk ends after the tag set with which it reaches this size.
 pub(super) const OPEN_CHUNK_BYTES: usize = 128 << 10;

@@ -3,8 +3,9 @@
 
 use std::ops::Range;
 
-use crate::dispatch;
-use crate::model::{Column, ColumnData, FieldType, Value, kernel};
+use tidemark_model::{FieldType, Value, dispatch};
+
+use crate::data::{Column, ColumnData, kernel};
 
 const SIGN: u64 = 1 << 63;
 

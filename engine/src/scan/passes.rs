@@ -9,6 +9,8 @@
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::chunk::chunk_rows;
 use super::context::{ReadContext, directed_time};
 use super::gather::RowRef;
@@ -19,7 +21,6 @@ use super::source::{AccessPattern, SeriesRef, SeriesRun, Sources};
 use super::tag_sets::{TagSetFilter, check_series_limit};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 
 /// Number of rows sorted or copied between yield checks.
 const STEP_ROWS: usize = 1024;

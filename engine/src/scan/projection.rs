@@ -8,16 +8,17 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 use smallvec::SmallVec;
+use tidemark_model::{FieldType, series_key};
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::request::{Groups, ScanChunk, ScanColumn, ScanGroup, ScanRequest};
 use super::source::{Block, Sources, StoredRows};
 use crate::account::Charge;
+use crate::data::{Bitmap, Column, ColumnData, Rows, StringColumn, TagNames};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::{BLOCK_ROWS_MAX, rows_max};
-use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, series_key};
 
 /// The fields that a scan decodes and the columns that it outputs. One per scan.
 pub(crate) struct Projection {
@@ -427,8 +428,9 @@ pub fn convert_numbers(data: &ColumnData, as_type: FieldType, cast: bool) -> Opt
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::Value;
+
     use super::*;
-    use crate::model::Value;
 
     #[test]
     fn only_numeric_types_are_converted() {

@@ -11,10 +11,12 @@
 //! A *tag set* is the group of series that have the same values for the `GROUP BY` tags. Names are unescaped
 //! bytes.
 
+use tidemark_model::{FieldType, TimeRange, Value};
+
 pub use super::chunk::{PartialColumn, ScanChunk};
 pub use super::groups::{GroupValues, Groups, ScanGroup};
+use crate::data::{ShardRef, TagFilter, Window};
 use crate::error::{Error, Result};
-use crate::model::{FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScanRequest {

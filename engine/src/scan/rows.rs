@@ -23,9 +23,9 @@ use super::open_chunk::{OPEN_CHUNK_BYTES, OpenChunk};
 use super::projection::{Batch, OutputRows, SeriesProjection};
 use super::request::{ScanChunk, ScanGroup};
 use super::source::{LimitHint, SeriesRef};
+use crate::data::Column;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::Column;
 
 /// The largest limit that [`TopRows`] handles.
 pub(crate) const TOP_ROWS_MAX: u64 = 4096;

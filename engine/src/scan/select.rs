@@ -8,10 +8,10 @@ use std::cell::OnceCell;
 use std::future::Future;
 use std::pin::Pin;
 
+use crate::data::TagFilter;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{MatchCost, TagMatcher, match_measurement_name};
-use crate::model::TagFilter;
 use crate::postings::{Positions, intersect, subtract, union};
 use crate::task::{YieldBudget, sorted};
 use crate::tsm::{FileMeasurement, TsmReader};

@@ -10,9 +10,9 @@ use super::request::ScanRequest;
 use super::source::{SeriesRef, SeriesRun};
 use super::tag_set_key::{self, KEY_NS, KeyEncoder, KeyRef};
 use super::tag_sets::{access_pattern, check_series_limit};
+use crate::data::StringColumn;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::StringColumn;
 
 /// The list may use `1 / BUDGET_DIVISOR` of the free budget, and its index pages `1 / PAGES_DIVISOR`.
 const BUDGET_DIVISOR: usize = 2;

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use super::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
-use crate::model::{Column, ColumnData, StringColumn, TagNames};
+use crate::data::{Column, ColumnData, StringColumn, TagNames};
 
 /// With more tags, they are read with the fields, so that they count toward the size limit of a chunk.
 const TAGS_MAX: usize = 64;

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use super::request::ScanGroup;
-use crate::model::TagNames;
+use crate::data::TagNames;
 use crate::task::YieldBudget;
 
 const END: u8 = 0;
@@ -139,9 +139,9 @@ pub(crate) async fn sort<'a, T: Copy>(
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use tidemark_model::SeriesKey;
 
     use super::*;
-    use crate::model::SeriesKey;
 
     proptest! {
         #[test]

@@ -13,10 +13,10 @@ use super::rows::TOP_ROWS_MAX;
 use super::series_list::SeriesList;
 use super::source::{AccessPattern, SeriesRef, SeriesRun, SeriesStream, Sources};
 use super::tag_set_key;
+use crate::data::TagFilter;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::MEASUREMENT;
-use crate::model::TagFilter;
 use crate::prefetch::prefetch;
 
 /// Iterates over the tag sets of one scan, and over the series of each.

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_model::series_key;
+
 use super::budget::Budget;
 use super::filter::{IntegerDivision, Program, SeriesMatch};
 use super::request::{Expr, SeriesOrder};
+use crate::data::TagNames;
 use crate::error::Result;
-use crate::model::{TagNames, series_key};
 
 /// Memory overhead per retained series, and per component of its sort key.
 const ENTRY_BYTES: u64 = 96;
@@ -131,8 +133,9 @@ pub fn tag_set_sort_key<N: AsRef<[u8]>>(names: &[N], values: &[Vec<u8>]) -> Vec<
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::Value;
+
     use super::*;
-    use crate::model::Value;
     use crate::scan::request::BinaryOp;
 
     fn top_keys(order: &SeriesOrder, rows: Option<&Expr>, count_max: usize, keys: &[&str]) -> Vec<String> {

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::model::Window;
+use crate::data::Window;
 
 /// The consecutive rows that fall in one window.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,9 +122,9 @@ fn count_below(times: &[i64], end: i64) -> usize {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidemark_model::{TIME_MAX, TIME_MIN};
 
     use super::*;
-    use crate::model::{TIME_MAX, TIME_MIN};
 
     #[test]
     fn without_windows_all_rows_are_one_run() {

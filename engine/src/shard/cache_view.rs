@@ -7,12 +7,14 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::rc::Rc;
 
+use tidemark_model::{FieldType, TimeRange, series_key};
+
 use crate::cache::{Cache, ReadProgress, ReadSelection, RowStats, SeriesReader, max_rows_per_part};
 use crate::compact::snapshot::prefetch_series;
+use crate::data::{FieldSet, Rows, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::index::tag_filter::TagMatcher;
 use crate::index::tag_hashes::retain_candidates;
-use crate::model::{FieldSet, FieldType, Rows, TimeRange, Version, series_key};
 use crate::pool::Pool;
 use crate::task::{YieldBudget, sorted};
 

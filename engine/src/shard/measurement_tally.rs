@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use hashbrown::{HashMap, HashSet};
+use tidemark_model::series_key;
 
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::series_key;
 use crate::pool::MemoryCharge;
 use crate::task::{LocalMutex, YieldBudget};
 

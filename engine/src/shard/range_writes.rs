@@ -1,7 +1,7 @@
 //! Counts the batches that are written to each time range of a shard, so that anti-entropy can tell a range
 //! that has not changed from one that has changed back.
 
-use crate::model::TimeRange;
+use tidemark_model::TimeRange;
 
 /// The number of equal parts into which anti-entropy divides the time range of a shard.
 pub const DIGEST_RANGES: usize = 16;

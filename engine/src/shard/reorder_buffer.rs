@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use super::CacheView;
 use crate::cache::{BatchPositions, Cache, InsertCounts};
-use crate::model::Batch;
+use crate::data::Batch;
 
 /// Capacity in batches. A late batch can be moved ahead of at most this many others.
 const BUFFERED_BATCHES_MAX: usize = 4;
@@ -130,12 +130,13 @@ impl ResolvedBatch {
 mod tests {
     use futures_lite::future::block_on;
     use proptest::prelude::*;
+    use tidemark_model::point::put_value;
+    use tidemark_model::{FieldType, SeriesKey, Value};
 
     use super::super::Shard;
     use crate::cache::ReadSelection;
+    use crate::data::{Batch, BatchBuilder, ShardGroupId, ShardId, ShardRef};
     use crate::disk::sim::SimDisk;
-    use crate::model::batch::put_value;
-    use crate::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, Value};
     use crate::task::YieldBudget;
 
     fn shard() -> Shard<SimDisk> {

@@ -11,9 +11,9 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use crate::compact::manifest::Manifest;
-use crate::model::coverage::{Coverage, Span};
-use crate::model::replica_state::{ReplicaState, SavedCoverage, WatermarkAdvance};
-use crate::model::{Batch, ShardId};
+use crate::data::coverage::{Coverage, Span};
+use crate::data::replica_state::{ReplicaState, SavedCoverage, WatermarkAdvance};
+use crate::data::{Batch, ShardId};
 
 /// Numbers the changes to a store's replicas, so that a peer can ask for those that it has not seen. Only the
 /// last change of each shard is kept.

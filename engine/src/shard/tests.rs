@@ -3,12 +3,13 @@
 //! A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use futures_lite::future::{block_on, poll_once};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, TimeRange, Value};
 
 use super::*;
 use crate::cache::{Cache, ReadSelection, SeriesReader};
+use crate::data::{BatchBuilder, ShardGroupId};
 use crate::disk::sim::SimDisk;
-use crate::model::batch::put_value;
-use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, TimeRange, Value};
 use crate::task::YieldBudget;
 
 fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = i64>, sign: i64) {

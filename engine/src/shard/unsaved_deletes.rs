@@ -7,9 +7,9 @@ use std::cell::Ref;
 use std::rc::Rc;
 
 use super::Shard;
+use crate::data::Version;
+use crate::data::coverage::Span;
 use crate::disk::Disk;
-use crate::model::Version;
-use crate::model::coverage::Span;
 use crate::wal::ENTRY_HEADER_BYTES;
 
 /// Deletes with versions that may be durable only in the WAL.

@@ -10,8 +10,8 @@
 use super::digest::value_bits;
 use crate::compact::content::Chunk;
 use crate::compact::gap::Certainty;
-use crate::model::versions::is_version_column;
-use crate::model::{Column, Field, Rows};
+use crate::data::versions::is_version_column;
+use crate::data::{Column, Field, Rows};
 
 /// How complete a replica is, compared with the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,15 +4,17 @@
 //! A digest is the sum of parts that each cover some series. Nothing is held between two parts, so a slow
 //! computation keeps neither replaced files nor flushed caches alive. Nothing is written.
 
+use tidemark_model::{TimeRange, series_key};
+
 use super::Store;
 use crate::binary_struct;
 use crate::compact::content::{Content, ContentReader};
+use crate::data::column::{Column, ColumnData};
+use crate::data::coverage::Span;
+use crate::data::versions::is_version_column;
+use crate::data::{Imports, Rows, ShardRef};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::column::{Column, ColumnData};
-use crate::model::coverage::Span;
-use crate::model::versions::is_version_column;
-use crate::model::{Imports, Rows, ShardRef, TimeRange, series_key};
 use crate::shard::{DIGEST_RANGES, RangeWrites, Shard};
 
 /// A part ends with the first series after this much CPU time, not counting the time to open the files.

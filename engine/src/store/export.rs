@@ -14,11 +14,11 @@ use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::VersionFilter;
 use crate::compact::plan::LEVEL_SNAPSHOT;
+use crate::data::coverage::Span;
+use crate::data::replica_state::ReplicaState;
+use crate::data::{ShardId, ShardRef};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::coverage::Span;
-use crate::model::replica_state::ReplicaState;
-use crate::model::{ShardId, ShardRef};
 use crate::shard::{FileSet, Shard};
 
 /// An export expires after this long without a read.

@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Store;
@@ -22,10 +23,10 @@ use crate::cache::Cache;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::compact::snapshot::write_snapshot;
+use crate::data::Version;
 use crate::disk::memory::{MemoryDisk, MemoryFile};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::error::{Error, Result};
-use crate::model::{TimeRange, Version};
 use crate::pool::Reservation;
 use crate::shard::{CacheView, FileSet, Shard};
 use crate::tsm::BlockCache;

@@ -6,11 +6,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::{ShardWrite, Store, WriteOutcome};
+use crate::data::{Batch, FieldSet, ShardGroupId};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::{FieldDefinition, FieldTypes, GroupPin, GroupTypes, UnknownFields};
 use crate::journal::Corruption;
-use crate::model::{Batch, FieldSet, ShardGroupId};
 
 impl<D: Disk> Store<D> {
     /// Returns whether `write` needs no [`resolve_types`](Self::resolve_types).

@@ -4,11 +4,11 @@
 //! closed the group's shards and removed their files. Nothing can create a file in it by then.
 
 use super::Store;
+use crate::data::{ShardGroupId, ShardId, ShardRef};
 use crate::disk::{Disk, remove_engine_files};
 use crate::error::Result;
 use crate::index::type_authority::journal_dir;
 use crate::journal::remove_journal;
-use crate::model::{ShardGroupId, ShardId, ShardRef};
 use crate::shard::remove_directory;
 
 impl<D: Disk> Store<D> {

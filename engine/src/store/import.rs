@@ -8,10 +8,10 @@ use std::rc::Rc;
 
 use super::Store;
 use crate::compact::manifest::Manifest;
+use crate::data::ShardRef;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::index::fields::FieldDefinition;
-use crate::model::ShardRef;
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, Scrub, TsmReader};
 

@@ -11,14 +11,16 @@
 //! The next owner still has the tombstone of delete 2, because watermarks stop while the owners' import IDs
 //! differ.
 
+use tidemark_model::series_key;
+
 use super::repair::deletes;
 use crate::binary_struct;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::tombstone::Predicate;
-use crate::model::binary::encode;
-use crate::model::coverage::{Coverage, Span};
-use crate::model::replica_state::ReplicaState;
-use crate::model::{Imports, Version, series_key};
+use crate::data::binary::encode;
+use crate::data::coverage::{Coverage, Span};
+use crate::data::replica_state::ReplicaState;
+use crate::data::{Imports, Version};
 
 /// Where an import is in the history of its shard. The sender passes it from one owner to the next.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

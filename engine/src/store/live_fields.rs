@@ -9,11 +9,11 @@ use std::rc::Rc;
 use super::repair::deletes;
 use super::{ImportPosition, Store, Transfer};
 use crate::compact::tombstone::{Mask, Predicate, Tombstone, masks};
+use crate::data::versions::is_version_column;
+use crate::data::{Field, Rows, ShardRef};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::FieldDefinition;
-use crate::model::versions::is_version_column;
-use crate::model::{Field, Rows, ShardRef};
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, BlockEntry, ColumnSelection, FieldId, Schema, TsmReader};
 

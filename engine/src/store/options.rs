@@ -4,8 +4,8 @@
 
 use std::rc::Rc;
 
+use crate::data::{ShardGroupId, ShardRef};
 use crate::journal::{JournalOptions, Progress};
-use crate::model::{ShardGroupId, ShardRef};
 use crate::pool::PoolLimits;
 use crate::wal::WalOptions;
 

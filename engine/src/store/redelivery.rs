@@ -1,13 +1,15 @@
 //! Tells continuous queries which delivered rows may be new to a replica, and the versions of repaired rows.
 //! The versions decide whether a query may recompute the rows' windows.
 
+use tidemark_model::series_key;
+
 use super::replication::Admission;
 use super::{ShardWrite, Store};
+use crate::data::column::ColumnData;
+use crate::data::versions::is_version_column;
+use crate::data::{ShardRef, Version};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::column::ColumnData;
-use crate::model::versions::is_version_column;
-use crate::model::{ShardRef, Version, series_key};
 use crate::tsm::{BlockCache, ColumnSelection, TsmReader};
 
 impl<D: Disk> Store<D> {

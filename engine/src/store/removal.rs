@@ -10,9 +10,9 @@ use std::rc::Rc;
 
 use super::Store;
 use super::state::removal::FileCleanupProblem;
+use crate::data::{ShardId, ShardRef};
 use crate::disk::{Disk, RemovalOutcome};
 use crate::error::{Error, Result};
-use crate::model::{ShardId, ShardRef};
 use crate::shard::{Shard, remove_directory};
 
 const RETRY_INTERVAL_NS: u64 = 10 * 1_000_000_000;

@@ -11,18 +11,19 @@
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_model::TimeRange;
 
 use super::commit::state::CommitOperation;
 use super::versions::push_versioned_file;
 use super::{DeleteRequest, Store};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::tombstone::Predicate;
+use crate::data::binary::{BinaryCodec, Malformed};
+use crate::data::coverage::Coverage;
+use crate::data::replica_state::{ReplicaState, SavedCoverage};
+use crate::data::{Imports, ShardRef, Version};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::binary::{BinaryCodec, Malformed};
-use crate::model::coverage::Coverage;
-use crate::model::replica_state::{ReplicaState, SavedCoverage};
-use crate::model::{Imports, ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, Shard};
 use crate::wal::Wal;
 

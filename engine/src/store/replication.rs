@@ -7,10 +7,10 @@
 use std::rc::Rc;
 
 use super::{ShardWrite, Store};
+use crate::data::replica_state::{ReplicaState, WatermarkAdvance};
+use crate::data::{ShardId, ShardRef};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::replica_state::{ReplicaState, WatermarkAdvance};
-use crate::model::{ShardId, ShardRef};
 use crate::shard::ChangeLog;
 
 /// The replicas that have changed. See [`Store::replica_changes`].

@@ -1,7 +1,9 @@
 //! The arguments and results of writes and deletes.
 
+use tidemark_model::TimeRange;
+
+use crate::data::{Batch, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter, Version};
 use crate::index::fields::{FieldDefinition, FieldTypeConflict, TypeCheck};
-use crate::model::{Batch, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
 
 /// A batch for one shard of this core.
 pub struct ShardWrite {

@@ -13,10 +13,10 @@ use crate::compact::content::{Chunk, ContentReader};
 use crate::compact::gap::Certainty;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_FULL;
+use crate::data::versions::is_version_column;
+use crate::data::{Column, Version};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::versions::is_version_column;
-use crate::model::{Column, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::TsmWriter;
 

@@ -15,10 +15,10 @@ use super::versions::{push_versioned_file, version_floor};
 use crate::binary_struct;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_FULL;
+use crate::data::coverage::Span;
+use crate::data::{ShardRef, Version};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::coverage::Span;
-use crate::model::{ShardRef, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
 use crate::tsm::{BlockCache, TsmReader};
@@ -28,7 +28,7 @@ use crate::tsm::{BlockCache, TsmReader};
 pub struct RestoreRequest {
     /// The IDs of verified uploads, oldest first.
     pub uploads: Vec<u64>,
-    /// See [`Imports`](crate::model::Imports).
+    /// See [`Imports`](crate::data::Imports).
     pub import_id: u64,
     /// What the previous owner returned, or `None` for the first.
     pub position: Option<ImportPosition>,

@@ -12,9 +12,9 @@ use crate::codec::CompressionTier;
 use crate::compact::content::{Chunk, Content, ContentReader};
 use crate::compact::manifest::FileEntry;
 use crate::compact::plan::LEVEL_SNAPSHOT;
+use crate::data::Version;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::Version;
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 

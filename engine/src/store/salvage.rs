@@ -10,9 +10,9 @@ use super::union::{Source, differences, recent_deletes, transfer_of, upload_id};
 use super::{Store, Transfer};
 use crate::compact::gap::Gap;
 use crate::compact::manifest::{FileEntry, Manifest};
+use crate::data::{ShardRef, Version};
 use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::{ShardRef, Version};
 use crate::shard::Shard;
 
 /// Relative to the data directory.

@@ -5,9 +5,9 @@
 
 use super::Store;
 use super::state::scrub::ScrubState;
+use crate::data::{ShardId, ShardRef};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::{ShardId, ShardRef};
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.

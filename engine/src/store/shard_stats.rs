@@ -2,10 +2,12 @@
 
 use std::rc::Rc;
 
+use tidemark_model::series_key;
+
 use super::Store;
+use crate::data::{ShardId, ShardRef};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{ShardId, ShardRef, series_key};
 use crate::shard::MeasurementTally;
 use crate::stats::{ShardLoad, ShardStats, ShardsStats};
 use crate::task::YieldBudget;

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use super::Store;
+use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::ShardRef;
 use crate::pool::Pools;
 use crate::shard::{CacheSize, Shard, ShardReadView};
 

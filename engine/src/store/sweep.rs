@@ -13,10 +13,10 @@ use hashbrown::HashMap;
 
 use super::Store;
 use super::replay::CONCURRENT_DIR_READS;
+use crate::data::{ShardGroupId, ShardId};
 use crate::disk::{DirEntry, Disk, RemovalOutcome, remove_engine_files};
 use crate::error::{Error, Result};
 use crate::journal::remove_journal;
-use crate::model::{ShardGroupId, ShardId};
 use crate::shard::remove_directory;
 use crate::task::join_all;
 

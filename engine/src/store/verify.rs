@@ -5,9 +5,9 @@
 use super::Store;
 use crate::binary_struct;
 use crate::compact::manifest::Manifest;
+use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::ShardRef;
 
 /// A part ends with the first index page after this many bytes, which take about 10 ms.
 const PART_BYTES: u64 = 4 << 20;

@@ -24,13 +24,15 @@
 
 use std::ops::Range;
 
+use tidemark_model::TimeRange;
+
 use super::Store;
 use crate::cache::InsertCounts;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
+use crate::data::coverage::Span;
+use crate::data::{Batch, BatchBuilder, Version};
 use crate::disk::Disk;
-use crate::model::coverage::Span;
-use crate::model::{Batch, BatchBuilder, TimeRange, Version};
 use crate::shard::{FileSet, PartialRecord, Shard};
 
 /// While a snapshot waits for the watermark, the caches may exceed the snapshot threshold by 1/N.

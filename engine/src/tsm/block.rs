@@ -25,6 +25,8 @@
 //! where needed. The rule is then repeated for the remaining columns, over the rows in which any of them has
 //! a value.
 
+use tidemark_model::FieldType;
+
 use super::FieldId;
 use super::statistics::{self, Statistics};
 use crate::checksum;
@@ -34,7 +36,7 @@ use crate::codec::varint::{
 use crate::codec::{
     CompressionTier, DecodeError, FloatHint, Values, boolean, decode_column, encode_column, timestamp,
 };
-use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
+use crate::data::{Bitmap, Column, ColumnData, StringColumn};
 
 /// A block is split if its strings exceed this many bytes.
 pub(crate) const BLOCK_STRING_BYTES_MAX: usize = 256 << 10;

@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use hashbrown::HashMap;
+use tidemark_model::series_key;
 
 use super::cache_entries::CacheEntries;
 pub use super::cache_entries::CacheEntry;
@@ -23,7 +24,6 @@ use super::eviction::Stamp;
 use super::extent::Extent;
 use super::open_file::OpenFiles;
 use super::shared_catalog::SharedCatalog;
-use crate::model::series_key;
 use crate::pool::{MemoryCharge, Pool};
 use crate::task::Signal;
 

@@ -4,14 +4,14 @@
 use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
+use tidemark_model::FieldType;
+use tidemark_model::varint::take_prefixed;
 
 use super::schema::FieldId;
 use super::tag_key::{KEY_PREFIX_BYTES, key_prefix};
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_byte, take_bytes, take_count, take_length};
-use crate::model::FieldType;
-use crate::model::varint::take_prefixed;
-use crate::model::versions::is_version_column;
+use crate::data::versions::is_version_column;
 
 /// The size of an excerpt. Those of a year's daily files take about 1 MiB.
 const EXCERPT_BYTES: usize = 3 << 10;

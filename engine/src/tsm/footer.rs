@@ -22,7 +22,7 @@
 use crate::checksum;
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_bytes, take_u32, take_u64};
-use crate::model::Version;
+use crate::data::Version;
 
 pub const FOOTER_BYTES: usize = 256;
 pub(crate) const MAGIC: &[u8; 8] = b"TideTSM1";

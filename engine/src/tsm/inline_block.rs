@@ -9,7 +9,7 @@ use super::block::{ColumnLayout, STATISTICS_ROWS_MIN};
 use super::index::BlockEntry;
 use crate::codec::varint::{take_bytes, take_count};
 use crate::codec::{DecodeError, append_column, timestamp};
-use crate::model::Column;
+use crate::data::Column;
 
 /// An inline block with one group, no nulls and no statistics.
 #[derive(Debug, Clone, Copy)]

@@ -6,7 +6,7 @@
 
 use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_bytes, take_count, take_length};
-use crate::model::batch::shared_prefix;
+use crate::data::batch::shared_prefix;
 
 /// Decodes the next prefix-compressed key into `key`, which must hold the previous key.
 #[inline]

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use tidemark_model::FieldType;
+
 use super::block::ColumnLayout;
 use super::schema::FieldId;
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_byte, take_count, take_length};
-use crate::model::FieldType;
 
 #[derive(Debug, Default)]
 pub(super) struct PageLayouts {

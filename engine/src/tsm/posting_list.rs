@@ -9,8 +9,8 @@
 //! file format is in `postings.rs`.
 
 use bitpacking::{BitPacker, BitPacker4x};
+use tidemark_model::varint::{put_varint, take_varint};
 
-use crate::model::varint::{put_varint, take_varint};
 use crate::postings;
 
 const BLOCK_LEN: usize = BitPacker4x::BLOCK_LEN;

@@ -13,15 +13,15 @@
 use std::cell::OnceCell;
 
 use hashbrown::HashMap;
+use tidemark_model::FieldType;
+use tidemark_model::varint::put_prefixed;
 
 use super::key_compression::{put_key, take_key};
 use super::tag_key::TagIndexKey;
 use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
+use crate::data::versions::is_version_column;
 use crate::index::fields::FieldDefinition;
-use crate::model::FieldType;
-use crate::model::varint::put_prefixed;
-use crate::model::versions::is_version_column;
 use crate::pool::MemoryCharge;
 
 const MALFORMED: DecodeError = DecodeError("invalid schema");

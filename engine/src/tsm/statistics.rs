@@ -11,12 +11,13 @@
 //! string    no statistics
 //! ```
 
+use tidemark_model::varint::take_varints;
+use tidemark_model::{FieldType, Value, dispatch};
+
 use crate::codec::alp::DecimalPlaces;
 use crate::codec::varint::{put_varint, put_zigzag, take_byte, take_u64, take_varint, take_zigzag};
 use crate::codec::{DecodeError, Values};
-use crate::dispatch;
-use crate::model::varint::take_varints;
-use crate::model::{FieldType, Value, kernel};
+use crate::data::kernel;
 
 /// Aggregates of a column's non-null values, in time order. Integer sums wrap, float sums use
 /// [`sum_of_floats`], and `sum` is unused for booleans.

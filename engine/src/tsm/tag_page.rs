@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use super::key_compression::take_key;
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_bytes, take_count, take_length};
-use crate::model::batch::shared_prefix;
+use crate::data::batch::shared_prefix;
 
 /// Keys per restart point. A lookup scans half this many on average, at about 3 ns each.
 const RESTART_INTERVAL: usize = 32;

@@ -76,12 +76,13 @@ mod tests {
 
     use futures_lite::future::block_on;
     use proptest::prelude::*;
+    use tidemark_model::{FieldType, SeriesKey, series_key};
 
     use super::*;
     use crate::codec::CompressionTier;
+    use crate::data::{Column, ColumnData};
     use crate::disk::sim::SimDisk;
     use crate::error::Error;
-    use crate::model::{Column, ColumnData, FieldType, SeriesKey, series_key};
     use crate::tsm::{BlockCache, TsmWriter};
 
     /// Builds a series key. Some series of the second measurement have no region tag.

@@ -12,6 +12,7 @@
 use std::hash::BuildHasher;
 
 use hashbrown::HashTable;
+use tidemark_model::varint::put_prefixed;
 
 use super::index::PAGE_BYTES;
 use super::key_compression::put_key;
@@ -19,7 +20,6 @@ use super::posting_list::PostingList;
 use super::schema::TagPageEntry;
 use super::tag_key::{KEY_PREFIX_BYTES, key_prefix};
 use super::tag_page::{take_entry, visit_page};
-use crate::model::varint::put_prefixed;
 use crate::postings;
 
 /// Builds a file's posting lists as its series are written in key order.

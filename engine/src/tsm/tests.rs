@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_lite::future::block_on;
 use proptest::prelude::*;
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use super::*;
 use crate::Error;
 use crate::codec::CompressionTier;
+use crate::data::{Column, ColumnData};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
-use crate::model::{Column, ColumnData, FieldType, TimeRange, Value, series_key};
 
 const SECOND: i64 = 1_000_000_000;
 const PATH: &str = "data/1.tsm";

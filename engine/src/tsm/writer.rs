@@ -9,6 +9,7 @@
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_model::{FieldType, series_key};
 
 use super::FieldId;
 use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockLayout, put_chunks};
@@ -22,12 +23,12 @@ use super::tag_reuse::ReusableTagPages;
 use super::tags::TagBuilder;
 use crate::checksum;
 use crate::codec::CompressionTier;
+use crate::data::batch::shared_prefix;
+use crate::data::{Column, ColumnData, Version};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::limits::BLOCK_ROWS_MAX;
 use crate::limits::rows_max;
-use crate::model::batch::shared_prefix;
-use crate::model::{Column, ColumnData, FieldType, Version, series_key};
 use crate::task::YieldBudget;
 
 /// The suffix of a file that is still being written. Such files are removed at startup.

@@ -8,8 +8,8 @@
 //!     24  ...  body: the batch for a write (docs/internals/formats/batch.md), store-defined bytes for a
 //!              delete
 
+use crate::data::{ShardGroupId, ShardId, ShardRef};
 use crate::journal::Record;
-use crate::model::{ShardGroupId, ShardId, ShardRef};
 
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 

@@ -23,10 +23,10 @@ mod watermark;
 
 use std::cell::{Cell, RefCell};
 
+use crate::data::ShardId;
 use crate::disk::{BLOCK_BYTES, Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{Journal, JournalOptions};
-use crate::model::ShardId;
 use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;

@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use futures_lite::future::{block_on, or, zip};
 
 use super::*;
+use crate::data::ShardGroupId;
 use crate::disk::sim::{SimDisk, SimOptions, StopMode};
 use crate::disk::{BLOCK_BYTES, uring};
 use crate::error::Error;
 use crate::journal::Compression;
-use crate::model::ShardGroupId;
 
 const GROUP: ShardGroupId = ShardGroupId(7);
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use hashbrown::HashMap;
 
-use crate::model::ShardId;
+use crate::data::ShardId;
 
 #[derive(Default)]
 pub(super) struct Watermarks {

@@ -7,16 +7,15 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::{block_on, or};
 use tidemark_engine::cache::ReadSelection;
+use tidemark_engine::data::{Batch, BatchBuilder, Field, Rows, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{
-    Batch, BatchBuilder, Field, FieldType, Rows, SeriesKey, ShardGroupId, ShardId, ShardRef, Value, Version,
-};
 use tidemark_engine::shard::ShardReadView;
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions, WriteOutcome};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::ColumnSelection;
 use tidemark_engine::{Error, Result};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, Value};
 
 pub const SECOND: u64 = 1_000_000_000;
 

@@ -2,10 +2,10 @@
 
 use tidemark_engine::Result;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::Store;
+use tidemark_model::TimeRange;
 
 use super::{Model, field_name, field_type, field_with_type, shards};
 

@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::{DeleteRequest, Store};
+use tidemark_model::TimeRange;
 
 use super::{Model, Point, SECOND, apply_to_model, normalized, run_until_idle, shards, write};
 

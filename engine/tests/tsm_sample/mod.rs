@@ -3,10 +3,11 @@
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::Column;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, FieldType, TimeRange, Value, series_key};
 use tidemark_engine::tsm::{ColumnSelection, FileMeta, TsmReader, TsmWriter};
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 pub const PATH: &str = "data/7/12/1.tsm";
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group};
 use super::{losses, owners};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use crate::data::*;
 use crate::error::MetaError;

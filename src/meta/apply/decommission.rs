@@ -4,7 +4,7 @@
 //! member ── start ──► decommissioning ── drain ──► draining ── finish ──► removed
 //! ```
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use super::owners;
 use crate::data::NODES_MAX;
@@ -91,7 +91,7 @@ pub(super) fn finish(
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::TimeRange;
+    use tidemark_model::TimeRange;
 
     use super::super::apply;
     use super::super::owners::tests::{add_node, cluster};

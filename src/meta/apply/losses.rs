@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 
 use crate::{ClusterMeta, LossCause, LossReport, LostShard, MetaError, OPERATIONS_LEVEL, OwnerState};
 

@@ -1,6 +1,6 @@
 //! Admits nodes to the cluster, and registers the process that runs each of them.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use super::access::next_id;
 use super::{losses, owners};

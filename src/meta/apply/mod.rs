@@ -22,7 +22,7 @@ mod write_limits;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_influxql::NAME_BYTES_MAX;
 
 use self::access::{

@@ -1,7 +1,7 @@
 //! Applies [`Command::ChangeOwners`](crate::Command::ChangeOwners) and
 //! [`Command::FinishCopies`](crate::Command::FinishCopies).
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use super::access::live_group_mut;
 use crate::command::OwnerChange;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_group_mut};
 use crate::command::NewOwner;
@@ -309,7 +309,7 @@ pub(crate) mod tests {
             retention_policy: None,
             measurements: None,
             series: None,
-            time: tidemark_engine::model::TimeRange::ALL,
+            time: tidemark_model::TimeRange::ALL,
             drops_measurements: false,
             pattern: None,
             fields: None,
@@ -327,7 +327,7 @@ pub(crate) mod tests {
 
     #[test]
     fn only_new_deletes_of_rows_raise_last_delete() {
-        use tidemark_engine::model::TimeRange;
+        use tidemark_model::TimeRange;
 
         let meta = cluster(2);
         let all = DeleteTarget {

@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{ShardGroupId, ShardId, TimeRange};
+use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_model::TimeRange;
 
 use super::access::policy_mut;
 use super::owners;
@@ -131,7 +132,7 @@ fn number_shards(owners: Vec<Vec<ShardOwner>>, first_id: u64, epoch: u64) -> Vec
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::NodeId;
+    use tidemark_engine::data::NodeId;
 
     use super::super::apply;
     use super::super::owners::tests::cluster;

@@ -4,7 +4,7 @@
 //! copy, the old owner only receives writes from nodes with stale metadata. It is removed once every node has
 //! seen the change.
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use super::access::live_group_mut;
 use crate::command::ShardMove;

@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardId, TimeRange, Version};
+use tidemark_engine::data::{NodeId, ShardId, Version};
+use tidemark_model::TimeRange;
 
 use super::for_each_live_group;
 use crate::command::{Command, DropTarget};
@@ -221,7 +222,7 @@ fn policies(meta: &ClusterMeta) -> impl Iterator<Item = (&str, &RetentionPolicyI
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::NodeId;
+    use tidemark_engine::data::NodeId;
 
     use super::*;
     use crate::apply::apply;

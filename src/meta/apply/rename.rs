@@ -91,7 +91,8 @@ pub(super) fn check_target(
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{FieldSet, NodeId, TimeRange, Version};
+    use tidemark_engine::data::{FieldSet, NodeId, Version};
+    use tidemark_model::TimeRange;
 
     use super::*;
     use crate::apply::apply;

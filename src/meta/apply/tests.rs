@@ -1,6 +1,6 @@
 //! Tests of individual commands on small states.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::*;
 

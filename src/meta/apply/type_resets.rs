@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::data::{NodeId, ShardGroupId};
 
 use crate::{ClusterMeta, SCHEMA_CHANGES_LEVEL};
 

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use super::super::data::*;
 use super::super::shard_group::assign_slots;
@@ -82,7 +82,8 @@ fn take_group(bytes: &mut &[u8]) -> Result<Arc<ShardGroupInfo>, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{DatabaseId, TimeRange};
+    use tidemark_engine::data::DatabaseId;
+    use tidemark_model::TimeRange;
 
     use super::super::super::apply::apply;
     use super::super::tests::commands;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::{NodeId, RetentionPolicyId, ShardGroupId, Version};
 use tidemark_engine::{binary_enum, binary_struct};
+use tidemark_model::TimeRange;
 
 use crate::catch_up::{CatchUp, ExistingResults};
 use crate::command::{DropTarget, RunProgress};

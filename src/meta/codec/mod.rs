@@ -1,21 +1,21 @@
 //! Binary encoding of commands and of the cluster metadata, specified in docs/internals/formats/meta.md.
 //!
-//! Primitive values use [`tidemark_engine::model::binary`]. The first byte of encoded metadata is its format
+//! Primitive values use [`tidemark_engine::data::binary`]. The first byte of encoded metadata is its format
 //! version.
 
 mod format_2;
 mod format_4;
 
 use hashbrown::HashSet;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, BinaryCodec, take_byte};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{self, BinaryCodec, take_byte};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use self::format_4::Additions;
 use super::command::*;
 use super::data::*;
 
-pub use tidemark_engine::model::binary::Malformed;
+pub use tidemark_engine::data::binary::Malformed;
 
 /// Current format version. Format 2, the first that was released, has no Raft members and no
 /// `ShardOwner::slot`, which selects the core that holds a replica. Format 3 has no [`Additions`].
@@ -340,7 +340,8 @@ binary_command! {
 #[cfg(test)]
 pub(super) mod tests {
     use proptest::prelude::*;
-    use tidemark_engine::model::{DatabaseId, ShardGroupId, ShardId, TagFilter, TimeRange};
+    use tidemark_engine::data::{DatabaseId, ShardGroupId, ShardId, TagFilter};
+    use tidemark_model::TimeRange;
 
     use super::super::apply::apply;
     use super::*;

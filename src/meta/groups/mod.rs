@@ -8,8 +8,8 @@ pub(crate) mod shared_map;
 use std::fmt;
 use std::sync::Arc;
 
-use tidemark_engine::model::ShardGroupId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::ShardGroupId;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 
 use self::shared_map::{SharedMap, is_same};
 use crate::shards::ShardGroupInfo;

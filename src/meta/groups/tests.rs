@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use tidemark_engine::model::binary::{decode_exact, encode};
-use tidemark_engine::model::{NodeId, TimeRange};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_exact, encode};
+use tidemark_model::TimeRange;
 
 use super::*;
 use crate::apply::apply;

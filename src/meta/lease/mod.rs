@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::ClusterMeta;
 

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
 

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::raft::eraftpb::ConfState;
+use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, binary};
 
 use super::config::LIVENESS_TIMEOUT;
 use super::driver::Driver;

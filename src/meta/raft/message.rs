@@ -4,7 +4,7 @@
 //! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
+use tidemark_engine::data::binary::{self, BinaryCodec, Malformed, take_byte};
 
 /// Maximum size of a Raft group, and of each list in a configuration.
 const MEMBERS_MAX: usize = 64;

@@ -28,9 +28,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::raft::eraftpb::ConfState;
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::ReplayReport;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::task::notify::Signal;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{Priority, Runtime};

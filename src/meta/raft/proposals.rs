@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{self, BinaryCodec};
+use tidemark_engine::data::binary::{self, BinaryCodec};
 
 use super::ProposalResult;
 use super::state_machine::{ProposalId, StateMachine};

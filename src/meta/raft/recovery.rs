@@ -1,7 +1,7 @@
 //! The state and messages of a recovery from a rollback. [`super::rollback`] describes the protocol.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 /// A member's progress in recovering from a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

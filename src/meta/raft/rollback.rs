@@ -9,8 +9,8 @@
 
 use ::raft::eraftpb::{Message, MessageType};
 use ::raft::{RawNode, StateRole};
+use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, binary};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 

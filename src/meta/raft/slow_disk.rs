@@ -9,7 +9,7 @@ use std::time::Duration;
 use ::raft::eraftpb::{Message, MessageType};
 use ::raft::{RawNode, StateRole};
 use futures_lite::future::or;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::config::{ELECTION_TICKS, TICK};

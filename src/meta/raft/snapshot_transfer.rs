@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::pool::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 

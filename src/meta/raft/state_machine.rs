@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::apply::apply;

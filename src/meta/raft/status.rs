@@ -1,7 +1,7 @@
 //! A node's view of the Raft group, for operators.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use super::MetaStore;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use ::raft::eraftpb::{Message, MessageType};
 use ::raft::{GetEntriesContext, Storage};
+use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, binary};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;

@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::data::DatabaseId;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::{DatabaseId, TimeRange};
+use tidemark_model::TimeRange;
 use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 

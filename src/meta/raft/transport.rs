@@ -1,6 +1,6 @@
 //! The interface through which Raft members reach each other.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_runtime::LocalFuture;
 
 /// Sends Raft RPCs to other nodes.

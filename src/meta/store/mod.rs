@@ -9,10 +9,10 @@ pub mod recover;
 
 use ::raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use tidemark_engine::Error;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 
 use super::apply::apply;
 use super::codec;

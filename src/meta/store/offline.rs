@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use ::raft::eraftpb::EntryType;
 use tidemark_engine::Error;
+use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{JournalOptions, Replay, ReplayReport};
-use tidemark_engine::model::binary::{self, Malformed};
 
 use super::{ReplayState, SnapshotState};
 use crate::ClusterMeta;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use ::raft::eraftpb::{ConfState, EntryType};
+use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::ReplayReport;
-use tidemark_engine::model::{NodeId, binary};
 use tidemark_engine::{Error, Result};
 
 use super::offline::{corrupted, replay_journal};

@@ -2,10 +2,11 @@
 
 use std::pin::Pin;
 
-use tidemark_engine::model::{TagFilter, TimeRange};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
+use tidemark_model::TimeRange;
 
 use super::tree::StoredMeasurement;
 use crate::context::QueryContext;

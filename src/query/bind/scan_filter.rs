@@ -1,8 +1,9 @@
 //! Translates bound expressions to the engine's forms: a series filter on tags, and expressions on rows.
 
-use tidemark_engine::model::{TagFilter, Value};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
 use tidemark_influxql::ast::{BinaryOp, Expr, balanced_tree};
+use tidemark_model::Value;
 
 use super::tree::{LocalPart, Node, Typed};
 use crate::compile::constants::scan_op;

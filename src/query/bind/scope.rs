@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::slice;
 
 use hashbrown::{HashMap, HashSet};
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
+use tidemark_model::TimeRange;
 
 use super::catalog::Catalog;
 use super::comparisons::Mismatch;

@@ -2,9 +2,9 @@
 
 use std::ops::BitOr;
 
-use tidemark_engine::model::FieldType;
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::DataType;
+use tidemark_model::FieldType;
 
 /// The type of an expression. If a name has several, InfluxDB prefers the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

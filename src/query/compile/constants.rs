@@ -2,10 +2,10 @@
 
 use tidemark_calendar::arithmetic::{add_months, truncate};
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::Value;
 use tidemark_engine::scan::filter::{IntegerDivision, Program};
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
 use tidemark_influxql::ast::{BinaryOp, Expr};
+use tidemark_model::Value;
 
 use super::date_part::truncation_unit;
 use super::time_literal::{is_time_literal, time_literal};

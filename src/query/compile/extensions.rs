@@ -1,7 +1,7 @@
 //! Semantic checks of the clauses and functions that InfluxDB lacks.
 
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::{CASE, Expr, Field, Fill, MeasurementName, SelectStatement, Source};
+use tidemark_model::FieldType;
 
 use super::columns::field_name;
 use super::date_part::{part_of, rewritten_call};

@@ -8,8 +8,8 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::series_key::escape_tag_into;
-use tidemark_engine::model::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData};
+use tidemark_model::series_key::escape_tag_into;
 
 use super::Options;
 use super::json::{put_go_float, put_integer, put_unsigned};

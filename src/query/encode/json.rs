@@ -484,7 +484,7 @@ impl Indenter {
 #[cfg(test)]
 mod tests {
     use super::super::{Encoder, Epoch, Format};
-    use tidemark_engine::model::{Column, ColumnData};
+    use tidemark_engine::data::{Column, ColumnData};
 
     use super::*;
     use crate::result::Cells;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::{Column, ColumnData, StringColumn};
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
 
 use super::Epoch;
 use super::json::{is_plain, put_float, put_integer, put_string, put_strings, put_unsigned};

@@ -6,7 +6,7 @@
 //! failed result contains only its error.
 
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData};
 
 use super::Options;
 use super::part::Part;

@@ -2,8 +2,9 @@
 
 use futures_lite::future::block_on;
 use serde_json::{Value as Json, json};
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::request::Groups;
+use tidemark_model::{FieldType, Value};
 
 use super::parallel::{EncodeQueue, run_worker};
 use super::{Encoder, Epoch, Format, Options};

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::convert_numbers;
 use tidemark_engine::scan::request::{Groups, ScanGroup};
 

@@ -5,9 +5,10 @@
 
 use std::iter::repeat_n;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn, Value};
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
 use tidemark_engine::scan::filter::cast_value;
 use tidemark_engine::scan::request::Groups;
+use tidemark_model::{FieldType, Value};
 
 use crate::plan::{Output, Plan};
 use crate::rows;

@@ -17,7 +17,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use tidemark_engine::model::TagNames;
+use tidemark_engine::data::TagNames;
 use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, ScanColumn};
 
 use super::series_limit::series_keys;

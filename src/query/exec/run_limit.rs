@@ -1,7 +1,7 @@
 //! Bounds the size of a [run](crate::rows::RowBatch), so that its results fit in one chunk of the response.
 
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::Fill;
+use tidemark_model::FieldType;
 
 use crate::context::Limits;
 use crate::functions::reduce::Reduce;

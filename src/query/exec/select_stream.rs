@@ -10,9 +10,10 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_lite::future::or;
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::request::Groups;
 use tidemark_influxql::ast::Fill;
+use tidemark_model::{FieldType, Value};
 
 use super::call_streams::CallStreams;
 use super::calls::{CallState, join};

@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::{TagFilter, TagNames, TimeRange};
+use tidemark_engine::data::{TagFilter, TagNames};
 use tidemark_engine::scan::request::{
     ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
 use tidemark_engine::scan::top_series::tag_set_sort_key;
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_model::TimeRange;
 
 use crate::context::{Limits, QueryContext};
 use crate::error::{QueryError, Result};

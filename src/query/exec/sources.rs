@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
 
-use tidemark_engine::model::{Column, TagFilter};
+use tidemark_engine::data::{Column, TagFilter};
 
 use super::contract::Contract;
 use super::go_heap;

@@ -20,9 +20,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{Column, TimeRange};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::gather::{RowRef, gather};
 use tidemark_engine::scan::request::ScanChunk;
+use tidemark_model::TimeRange;
 
 use super::go_heap;
 use crate::rows;
@@ -368,8 +369,8 @@ fn text(row: &Row, column: usize) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::Value;
     use tidemark_engine::scan::request::{Groups, ScanGroup};
+    use tidemark_model::Value;
 
     use super::*;
 
@@ -400,11 +401,11 @@ mod tests {
             }
         }
         sent.sort_by_key(|(before, index, _)| (*before, *index));
-        let mut numbers = Column::empty(tidemark_engine::model::FieldType::Integer);
+        let mut numbers = Column::empty(tidemark_model::FieldType::Integer);
         sent.iter().for_each(|(_, index, _)| numbers.push(Some(&Value::Integer(*index as i64))));
         let mut columns = vec![numbers];
         for texts in texts {
-            let mut column = Column::empty(tidemark_engine::model::FieldType::String);
+            let mut column = Column::empty(tidemark_model::FieldType::String);
             let text = |index: usize| texts[index].map(|text| Value::String(text.into()));
             sent.iter().for_each(|(_, index, _)| column.push(text(*index).as_ref()));
             columns.push(column);

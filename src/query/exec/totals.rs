@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
+use tidemark_model::{FieldType, Value};
 
 use super::held_rows::HeldRows;
 use super::output_queue::OutputQueue;

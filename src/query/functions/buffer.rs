@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::data::Column;
+use tidemark_model::FieldType;
 
 use super::reduce::Reduce;
 use super::statistics::{best_rows, distinct, mode, percentile_position, sample, sorted_rows, stddev};

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::binary::BinaryCodec;
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::data::binary::BinaryCodec;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::summary::Segment;
 use tidemark_influxql::duration::SECOND;
+use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use super::schedule::SelectedTime;

@@ -4,8 +4,9 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_influxql::ast::Fill;
+use tidemark_model::{FieldType, Value};
 
 use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::order_key;
+use tidemark_model::Value;
 
 /// Far more than an entry takes, but less than the series that it becomes. This keeps the string short.
 const ENTRY_BYTES: u64 = 1_024;

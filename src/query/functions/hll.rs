@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::summary::Sketch;
+use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use crate::context::QueryContext;

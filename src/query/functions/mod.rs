@@ -35,7 +35,8 @@ pub(crate) mod transform;
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
+use tidemark_model::{FieldType, Value};
 
 use self::steps::{PASS_NS, STEP_ROWS, steps};
 use super::rows;
@@ -170,7 +171,7 @@ impl Points {
 /// Returns a numeric value as a float, or `None` if it is null or not a number type.
 #[inline]
 pub(crate) fn float_at(column: &Column, row: usize) -> Option<f64> {
-    use tidemark_engine::model::ColumnData;
+    use tidemark_engine::data::ColumnData;
     if !column.is_present(row) {
         return None;
     }

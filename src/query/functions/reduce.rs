@@ -9,9 +9,10 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use tidemark_engine::model::kernel::sum_to_float;
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::data::kernel::sum_to_float;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::summary::{Segment, Sketch};
+use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use super::buffer::Buffer;

@@ -6,9 +6,10 @@ use std::hash::{BuildHasher, Hash};
 use std::ops::Range;
 
 use hashbrown::{DefaultHashBuilder, HashSet};
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::order_key;
 use tidemark_engine::scan::summary::ValueCounts;
+use tidemark_model::{FieldType, Value};
 
 use super::distribution::{self, Frequencies, select_in_place};
 use super::order::{sort_range, sort_unique};

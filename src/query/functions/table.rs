@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::{CASE, CAST, Expr, IS_NULL};
+use tidemark_model::FieldType;
 
 use crate::error::{Result, bail};
 

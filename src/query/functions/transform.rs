@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use tidemark_engine::model::kernel::sum_to_float;
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::data::kernel::sum_to_float;
+use tidemark_engine::data::{Column, ColumnData};
+use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use super::technical::TechnicalIndicator;

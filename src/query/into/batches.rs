@@ -1,7 +1,7 @@
 //! Collects the points of any series and measurements into batches, because each write waits for the disk.
 
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};

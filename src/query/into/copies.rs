@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::slice;
 
-use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use tidemark_influxql::display::rfc3339;
+use tidemark_model::TimeRange;
 
 use super::batches::PointRows;
 use crate::bind::catalog::Catalog;

@@ -9,11 +9,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::{Bitmap, Column, TimeRange};
+use tidemark_engine::data::{Bitmap, Column};
 use tidemark_influxql::ast::{
     BinaryOp, DataType, Dimension, Expr, Field, Measurement, MeasurementName, SelectStatement, Source,
     VarRef, WildcardKind,
 };
+use tidemark_model::TimeRange;
 
 use crate::QueryContext;
 use crate::error::Result;

@@ -8,8 +8,9 @@ mod kept;
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, Value};
+use tidemark_engine::data::Column;
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement};
+use tidemark_model::Value;
 
 use super::context::Reservation;
 use super::error::{QueryError, Result, bail};
@@ -165,8 +166,8 @@ async fn add_rows<D: DataSource, W: PointWriter>(
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
-    use tidemark_engine::model::TimeRange;
     use tidemark_influxql::Statement;
+    use tidemark_model::TimeRange;
 
     use super::*;
     use crate::conformance_tests::{parse_and_resolve, write};

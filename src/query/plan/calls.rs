@@ -1,8 +1,8 @@
 //! Plans function calls: the function to run, its windows and its input.
 
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::Fill;
 use tidemark_influxql::duration::SECOND;
+use tidemark_model::FieldType;
 
 use super::inputs::Inputs;
 use super::tree::{CallInput, CallNode, CallPlan};

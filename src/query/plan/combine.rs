@@ -5,11 +5,11 @@
 //! computes some of the calls. The results are joined on the tags, the date parts and the window.
 
 use hashbrown::HashMap;
-use tidemark_engine::model::FieldType;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::Expr as ScanExpr;
 use tidemark_influxql::ast::{BinaryOp, Fill};
 use tidemark_influxql::duration::{DAY, SECOND};
+use tidemark_model::FieldType;
 
 use super::calls::reduce_function;
 use super::eval::ColumnExpr;

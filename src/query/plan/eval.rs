@@ -1,6 +1,6 @@
 //! Evaluates select-list expressions and conditions in the query layer, using the engine's column evaluator.
 
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::filter::{IntegerDivision, Program, SeriesProgram};
 use tidemark_engine::scan::request::Expr as ScanExpr;
 
@@ -58,7 +58,7 @@ impl ColumnExpr {
     }
 
     /// Returns a bitmap of the rows that satisfy the condition.
-    pub(crate) fn select(&self, times: &[i64], columns: &[Column]) -> tidemark_engine::model::Bitmap {
+    pub(crate) fn select(&self, times: &[i64], columns: &[Column]) -> tidemark_engine::data::Bitmap {
         let inputs: Vec<Option<&Column>> = self.columns.iter().map(|at| columns.get(*at)).collect();
         self.program.select(times, &inputs)
     }

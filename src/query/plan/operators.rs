@@ -1,7 +1,7 @@
 //! The kinds of plans, and the details of those that read other plans.
 
 use tidemark_calendar::date_part::DatePart;
-use tidemark_engine::model::FieldType;
+use tidemark_model::FieldType;
 
 use super::eval::ColumnExpr;
 use crate::bind::tree::SeriesKey;

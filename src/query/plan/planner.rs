@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{FieldType, TagFilter};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
 use tidemark_influxql::ast::Fill;
+use tidemark_model::FieldType;
 
 use super::calls::plan_call;
 use super::eval::ColumnExpr;

@@ -5,9 +5,10 @@
 //! function calls, which the cores evaluate in the same pass.
 
 use hashbrown::HashSet;
-use tidemark_engine::model::{FieldType, Window};
+use tidemark_engine::data::Window;
 use tidemark_engine::scan::request::{Derivation, Expr, Ranking, Selection};
 use tidemark_influxql::ast::Fill;
+use tidemark_model::FieldType;
 
 use super::partials::PartialAggregates;
 use super::tree::{CallInput, CallNode, MeasurementScan, Output, Plan, PlannedSource, SubquerySource};

@@ -6,9 +6,10 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::{FieldType, TagFilter, TimeRange};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn, SchemaQuery, SchemaQueryKind};
 use tidemark_influxql::ast::Fill;
+use tidemark_model::{FieldType, TimeRange};
 
 use super::eval::ColumnExpr;
 use super::inputs::Input;

@@ -1,6 +1,6 @@
 //! Tests the shortcuts for a `percentile` or `mode` whose result depends on the order of the rows.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::pushdown::{Random, run};
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests the features that InfluxDB lacks. `scripts/checks/differential-sql` checks their combinations.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::limits::values_within_a_mebibyte;
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests which steps, durations and earlier points count for counter functions and `fill(carry)`.
 
-use tidemark_engine::model::TimeRange;
 use tidemark_influxql::duration::DAY;
+use tidemark_model::TimeRange;
 
 use super::limits::values_within_a_mebibyte;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests LIMIT and OFFSET, and that they bound the work and memory of a query and its subqueries.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::*;
 use crate::error::QueryError;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests how an outer query groups and filters the rows of a subquery.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::limits::values_within_a_mebibyte;
 use super::*;

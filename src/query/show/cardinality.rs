@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::task::sort::{drop_gradually, union};
 use tidemark_influxql::ast::{CardinalitySubject, Dimension, Expr, ShowCardinality};
+use tidemark_model::{TimeRange, series_key};
 
 use super::schema::{self, Condition, MeasurementFilter};
 use super::tags::keys_matching;

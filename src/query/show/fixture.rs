@@ -3,11 +3,12 @@
 use std::cell::RefCell;
 
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::{FieldType, TagFilter, TimeRange, series_key};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanChunk, ScanCost, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
 use tidemark_meta::{ClusterMeta, Command};
+use tidemark_model::{FieldType, TimeRange, series_key};
 
 use crate::error::{QueryError, Result};
 use crate::result::{Cell, CollectingSink};

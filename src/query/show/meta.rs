@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
 use tidemark_meta::admin::Problem;

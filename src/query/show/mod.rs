@@ -16,13 +16,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::task::sort::{drop_gradually, sorted};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
 };
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
+use tidemark_model::{TimeRange, series_key};
 
 use super::error::{QueryError, Result, bail};
 use super::result::{Cell, ChunkSplit, ResultSink, Series};

@@ -1,12 +1,13 @@
 //! Sends schema queries to all cores and merges the replies.
 
-use tidemark_engine::model::{TagFilter, TimeRange};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
 use tidemark_engine::task::sort::sorted;
 use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_influxql::regex::Pattern;
+use tidemark_model::TimeRange;
 
 use super::ShowContext;
 use crate::compile::condition::{self, TimeContext};

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, Source, TagKeyMatch};
 use tidemark_influxql::regex::Pattern;
+use tidemark_model::{TimeRange, series_key};
 
 use super::schema::{self, Condition, MeasurementFilter};
 use super::{Page, ROW_NS, ShowContext, send_page};

@@ -1,9 +1,9 @@
 //! Tests SHOW against an in-memory schema. The expected results were recorded from influxd 1.6.7.
 
 use futures_lite::future::{block_on, poll_once};
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::parse_statement;
+use tidemark_model::FieldType;
 
 use super::fixture::{FakeSource, format_result};
 use super::*;

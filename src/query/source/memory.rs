@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::{Column, FieldType, TagFilter, TimeRange, Value, series_key};
+use tidemark_engine::data::{Column, TagFilter};
 use tidemark_engine::scan::OutputRows;
 use tidemark_engine::scan::candidates::CandidateTable;
 use tidemark_engine::scan::derive::Derivations;
@@ -18,6 +18,7 @@ use tidemark_engine::scan::request::{
     SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
 use tidemark_engine::task::YieldBudget;
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use super::{ChunkStream, DataSource, PolicyName};
 use crate::error::{QueryError, Result};

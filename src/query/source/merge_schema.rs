@@ -66,7 +66,7 @@ pub(crate) fn add_costs(into: &mut ScanCost, from: &ScanCost) {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::FieldType;
+    use tidemark_model::FieldType;
 
     use super::*;
 

@@ -5,9 +5,9 @@
 //! or reply per core, and [`super::exec::merge`] merges them.
 
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_influxql::ast::Measurement;
+use tidemark_model::TimeRange;
 
 use super::error::{QueryError, Result};
 

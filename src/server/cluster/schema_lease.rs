@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_runtime::LocalFuture;
 
 use super::{Nodes, RpcMethod};

@@ -127,8 +127,8 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use futures_lite::future::{block_on, poll_once, zip};
-    use tidemark_engine::model::TimeRange;
     use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+    use tidemark_model::TimeRange;
     use tidemark_net::pool::Pool;
     use tidemark_runtime::RuntimeBackend;
 

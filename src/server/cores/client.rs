@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tidemark_engine::data::{FieldSet, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
-use tidemark_engine::model::{FieldSet, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};

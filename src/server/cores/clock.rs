@@ -7,7 +7,7 @@
 //! Two cores may issue the same timestamp concurrently; the core index in the upper bits of the version's
 //! node field breaks the tie.
 
-use tidemark_engine::model::Version;
+use tidemark_engine::data::Version;
 use tidemark_runtime::SharedAtomics;
 
 use super::clock_history::{ClockHistory, Generation};

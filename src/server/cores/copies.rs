@@ -1,7 +1,7 @@
 //! The progress of the shard copies that this node is fetching.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyProgress {

@@ -1,7 +1,8 @@
 //! The destination of an [unconfirmed write](super::unconfirmed_writes), and its form on disk.
 
-use tidemark_engine::model::{RetentionPolicyId, ShardId, TimeRange};
+use tidemark_engine::data::{RetentionPolicyId, ShardId};
 use tidemark_meta::{ClusterMeta, LostShard, ShardGroupInfo, name_hash};
+use tidemark_model::TimeRange;
 
 pub(super) const DIR: &str = "unconfirmed-writes";
 

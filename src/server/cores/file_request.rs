@@ -2,8 +2,8 @@
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::store::{ImportPosition, RestoreRequest, Transfer};
 
 use super::ReplicaCheck;

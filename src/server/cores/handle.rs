@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures_lite::future::poll_once;
 use tidemark_engine::account::{Account, Charge};
+use tidemark_engine::data::{NodeId, ShardId, Version};
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::{NodeId, ShardId, Version};
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, ShardInfo, View};

@@ -1,6 +1,6 @@
 //! The health information that cores exchange. `cluster::health` interprets it.
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::admin::Problem;
 use tidemark_runtime::SharedAtomics;
 

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::{NodeId, Version};
+use tidemark_engine::data::{NodeId, Version};
 
 /// The destination of a version that only holds the promise. No member has this id.
 const NO_NODE: NodeId = NodeId(0);

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_runtime::{SharedAtomics, SharedSlots};
 
 /// A lost hint is remembered for at least this long, to include writes that have yet to be acknowledged.

@@ -4,8 +4,8 @@
 //! recorded as an empty directory, whose creation is atomic. It is removed after the report has committed.
 
 use tidemark_engine::Result;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
-use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::{Command, LossCause};
 use tidemark_runtime::Priority;
 

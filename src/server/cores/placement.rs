@@ -4,7 +4,7 @@
 //! The assignment is never persisted, so a restart with a different number of cores just redistributes the
 //! shards.
 
-use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::data::ShardGroupId;
 
 /// Returns the core that stores a shard replica. `slot` is the placement index that the metadata assigns to
 /// that replica on its node. See `meta::shard_group::assign_slots`.

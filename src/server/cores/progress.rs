@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::ShardInfo;
 
 use super::time_bounds::TimeBounds;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::store::ReplicaChanges;
 
 /// Asks a core for a [`CoreReport`].

@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use tidemark_engine::Error;
 use tidemark_engine::account::Charge;
+use tidemark_engine::data::replica_state::WatermarkAdvance;
+use tidemark_engine::data::{FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
-use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{
-    FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
-};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::{ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
+use tidemark_model::TimeRange;
 use tidemark_query::Reject;
 use tidemark_runtime::Priority;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 /// How long a holder may use a lease, from the time at which it sent the request.
 pub(crate) const SCHEMA_LEASE: Duration = Duration::from_millis(500);

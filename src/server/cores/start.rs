@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::zip;
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Corruption, Progress, ReplayReport};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::pool::PoolLimits;
 use tidemark_engine::store::{
     FileCleanupProblem, ForeignEntry, LiveShards, Placement, ReplayedWal, Store, StoreOptions,

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
 use tidemark_engine::account::Account;
+use tidemark_engine::data::{ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::{ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::store::{EntryKind, ForeignEntry};
 use tidemark_engine::{Error, Result};

@@ -6,8 +6,8 @@
 //! when the delete is acknowledged. A failure to record it causes only a needless check of the types.
 
 use tidemark_engine::Result;
+use tidemark_engine::data::{NodeId, ShardGroupId, Version};
 use tidemark_engine::disk::{Claim, Disk};
-use tidemark_engine::model::{NodeId, ShardGroupId, Version};
 use tidemark_meta::{Command, LossCause};
 
 use super::{CoreRequest, Cores};

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_lite::future::or;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::NodeId;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, LostShard, MetaStore};
 use tidemark_runtime::Priority;

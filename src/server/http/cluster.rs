@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::Method;
 use serde::Serialize;
-use tidemark_engine::model::ShardId;
+use tidemark_engine::data::ShardId;
 use tidemark_meta::admin::{Rebalancing, counted};
 use tidemark_meta::{Command, MetaError};
 

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use http::Method;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::DecommissionStage;
 
 use super::cluster::json;

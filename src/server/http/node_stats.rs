@@ -1,6 +1,6 @@
 //! Collects the node-wide values of `/metrics`, without waiting for other nodes.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::cluster::handoff::HH_PROCESSOR_STATISTIC;
 use crate::cluster::health::faults::{self, Fault};

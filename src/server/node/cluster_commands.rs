@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::{Decommission, NodeRemoval, Problem, Status, StopCheck};
 
 use crate::cluster::Nodes;

@@ -143,7 +143,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         commit = crate::revision().1,
         cores = resources.cores,
         pinned = resources.cpus.iter().all(Option::is_some),
-        simd = tidemark_engine::cpu::vector_instructions(),
+        simd = tidemark_model::cpu::vector_instructions(),
         memory_per_core_mib = resources.core_bytes >> 20,
         open_files_max = host.open_files_max,
         data = %dirs.data.display(),

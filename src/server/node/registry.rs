@@ -6,8 +6,8 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::disk::system::SystemDisk;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_meta::ContainerId;
 use tidemark_net::pool::Pool;
 use tidemark_query::Reject;

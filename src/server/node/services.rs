@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use futures_lite::future::or;
 use tidemark_config::Config;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::MetaStore;
 use tidemark_net::budget::Budget;
 use tidemark_net::http1::Connections;

@@ -6,8 +6,9 @@
 use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashMap};
-use tidemark_engine::model::{TagFilter, series_key};
+use tidemark_engine::data::TagFilter;
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_model::series_key;
 
 /// The maximum number of series indexed per core.
 pub(crate) const SERIES_MAX: usize = 4096;

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_query::source::ChunkStream;

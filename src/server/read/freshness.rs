@@ -6,8 +6,9 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_meta::ShardInfo;
+use tidemark_model::TimeRange;
 
 use super::FanOut;
 use super::messages::{NOT_SERVING, ReadLimits, ShardStaleness};

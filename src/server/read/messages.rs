@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode};
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, encode};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::task::YieldBudget;
 use tidemark_engine::{Error, binary_enum, binary_struct};
@@ -192,8 +192,8 @@ pub(crate) async fn with_keepalive<T>(
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::ShardGroupId;
-    use tidemark_engine::model::binary::decode_exact;
+    use tidemark_engine::data::ShardGroupId;
+    use tidemark_engine::data::binary::decode_exact;
     use tidemark_engine::scan::request::{Groups, ScanGroup};
 
     use super::*;

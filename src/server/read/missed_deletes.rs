@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, TimeRange};
+use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_meta::ClusterMeta;
+use tidemark_model::TimeRange;
 
 /// A read that needs a replica with missed deletes fails once its node has applied none for this long.
 pub(super) const DELETE_STALL_MAX: Duration = Duration::from_secs(4);
@@ -99,7 +100,7 @@ fn without_overlaps(mut ranges: Vec<TimeRange>) -> Vec<TimeRange> {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::DatabaseId;
+    use tidemark_engine::data::DatabaseId;
     use tidemark_meta::{DeleteTarget, PendingDelete};
 
     use super::*;

@@ -6,9 +6,10 @@ use std::rc::Rc;
 
 use tidemark_engine::Error;
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::{NodeId, TagFilter, TimeRange};
+use tidemark_engine::data::{NodeId, TagFilter};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_meta::SCHEMA_CHANGES_LEVEL;
+use tidemark_model::TimeRange;
 use tidemark_runtime::Priority;
 use tidemark_runtime::query_pool::Urgency;
 

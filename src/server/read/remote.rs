@@ -22,13 +22,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tidemark_engine::account::{Account, Charge};
-use tidemark_engine::model::binary::{Malformed, decode_exact, encode};
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
+use tidemark_engine::data::binary::{Malformed, decode_exact, encode};
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::admin::without_name;
+use tidemark_model::TimeRange;
 use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
 use tidemark_runtime::LocalFuture;
 

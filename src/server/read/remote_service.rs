@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tidemark_engine::account::{Account, Charge};
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::data::ShardRef;
+use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
 use tidemark_runtime::query_pool::{Grant, Urgency};
 

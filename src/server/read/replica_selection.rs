@@ -11,8 +11,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_meta::admin::without_name;
+use tidemark_model::TimeRange;
 
 use super::failover::FailedNodes;
 use super::messages::{NOT_SERVING, ShardStaleness};
@@ -219,7 +220,7 @@ impl ReplicaSelector {
 mod tests {
     use std::rc::Rc;
 
-    use tidemark_engine::model::ShardGroupId;
+    use tidemark_engine::data::ShardGroupId;
 
     use super::*;
 

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_model::TimeRange;
 use tidemark_query::source::PolicyName;
 
 use super::failover::is_local_fault;

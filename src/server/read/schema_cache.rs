@@ -9,8 +9,8 @@
 use std::rc::Rc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::binary::encode;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 
 use super::core_pruning::TagCoreIndex;
@@ -169,7 +169,8 @@ impl SchemaCache {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{TagFilter, TimeRange};
+    use tidemark_engine::data::TagFilter;
+    use tidemark_model::TimeRange;
 
     use super::*;
 

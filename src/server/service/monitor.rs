@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::Config;
-use tidemark_engine::model::Value;
 use tidemark_line_protocol::{Precision, format};
 use tidemark_meta::{Command, RetentionPolicySpec};
+use tidemark_model::Value;
 
 use crate::cores::Cores;
 use crate::stats::{self, Statistic};

@@ -52,7 +52,7 @@ fn due_groups(meta: &ClusterMeta, now: i64, advance: i64) -> Vec<NewGroup<'_>> {
 pub(crate) mod tests {
     use std::sync::Arc;
 
-    use tidemark_engine::model::NodeId;
+    use tidemark_engine::data::NodeId;
     use tidemark_meta::apply::apply;
     use tidemark_meta::{Command, RetentionPolicySpec, ShardGroupInfo};
 

@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use hashbrown::HashSet;
 use tidemark_engine::Result;
+use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
-use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
-use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
 use tidemark_engine::task::notify::LocalMutex;
 use tidemark_meta::{ClusterMeta, ContainerId, View};
 use tidemark_query::Reject;

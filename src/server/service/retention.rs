@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::data::ShardGroupId;
 use tidemark_meta::{ClusterMeta, Command};
 
 use crate::cores::Cores;

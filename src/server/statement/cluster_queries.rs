@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, binary_enum};
 use tidemark_meta::{ClusterMeta, NodeInfo};

@@ -3,7 +3,7 @@
 //! A statement [binds](Command::bind) its names in the metadata in which it was authorized. That is the
 //! current one until the statement first waits.
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode, WriteLimitOptions,

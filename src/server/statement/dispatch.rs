@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;

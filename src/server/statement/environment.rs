@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::Result;

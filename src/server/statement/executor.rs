@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use tidemark_config::Config;
 use tidemark_engine::account::Charge;
-use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{self, SelectStatement, Statement};
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::UserInfo;
+use tidemark_model::TimeRange;
 use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::KeptWindows;

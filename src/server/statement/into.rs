@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use tidemark_engine::model::Value;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::points::{Points, Series};
 use tidemark_meta::{RetentionPolicyInfo, shard_group};
+use tidemark_model::Value;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::{PointRows, PointWriter};
 use tidemark_query::source::PolicyName;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_config::Config;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};

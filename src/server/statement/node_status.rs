@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use tidemark_engine::binary_enum;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, NodeInfo};
 
@@ -159,7 +159,7 @@ impl ReportCollector {
     }
 
     async fn fetch_report(&self, node: NodeId, topic: ReportKind) -> Option<String> {
-        use tidemark_engine::model::binary::encode;
+        use tidemark_engine::data::binary::encode;
         let request = encode(&NodeRequest::Report(topic));
         let response = self.peers.nodes()?.call(node, RpcMethod::Core, request, RPC_TIMEOUT).await.ok()?;
         let text = String::from_utf8(response).ok()?;
@@ -169,7 +169,7 @@ impl ReportCollector {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::binary::{decode_exact, encode};
+    use tidemark_engine::data::binary::{decode_exact, encode};
 
     use super::*;
 

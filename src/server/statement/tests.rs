@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::{ResolvedStatement, parse_statement};
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, NodeInfo, Outcome, apply};
@@ -39,7 +39,7 @@ impl Server {
             concurrent: RefCell::default(),
         };
         let node = NodeInfo {
-            id: tidemark_engine::model::NodeId(1),
+            id: tidemark_engine::data::NodeId(1),
             http_address: "h:8086".into(),
             tcp_address: "h:8088".into(),
             is_meta: true,
@@ -78,7 +78,7 @@ impl Environment for Server {
         true
     }
 
-    fn next_version(&self) -> tidemark_engine::model::Version {
+    fn next_version(&self) -> tidemark_engine::data::Version {
         (1, 1)
     }
 
@@ -336,7 +336,8 @@ fn subscription_destinations_are_validated() {
 
 #[test]
 fn deletes_carry_their_pattern_and_its_known_matches() {
-    use tidemark_engine::model::{TagFilter, TimeRange};
+    use tidemark_engine::data::TagFilter;
+    use tidemark_model::TimeRange;
 
     let server = Server::new();
     server.check(&[

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use serde_json::Value;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::stats::Stats as StoreStats;
 
 use super::process;

@@ -1,6 +1,6 @@
 //! The metrics that describe the whole node and its view of the cluster.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use super::metrics::{Labels, Metric};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use tidemark_engine::model::ShardId;
+use tidemark_engine::data::ShardId;
 use tidemark_engine::stats::{ShardStats, ShardWrites};
 
 use super::latency::LATENCY_METRICS;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use tidemark_config::Config;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::stats::{ShardStats, ShardsStats};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::yield_budget::YieldBudget;
@@ -179,7 +179,7 @@ mod tests {
 
     use futures_lite::future::block_on;
     use tidemark_config::EffectiveConfig;
-    use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+    use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
     use tidemark_engine::stats::ShardWrites;
     use tidemark_meta::ShardInfo;
 

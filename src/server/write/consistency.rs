@@ -1,6 +1,6 @@
 //! Consistency levels: how many replicas must store a write durably before it is acknowledged.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::ShardInfo;
 
 /// The value of the `consistency` parameter.

@@ -7,8 +7,8 @@
 
 use std::cell::RefCell;
 
+use tidemark_engine::data::ShardGroupId;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, GroupPin};
-use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::store::WriteOutcome;
 
 use super::{RoutedBatch, WriteError};

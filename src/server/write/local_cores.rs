@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tidemark_engine::data::{NodeId, ShardGroupId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};

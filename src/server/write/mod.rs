@@ -39,7 +39,7 @@ pub(crate) mod tests;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use tidemark_engine::model::Version;
+use tidemark_engine::data::Version;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};

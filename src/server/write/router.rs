@@ -12,8 +12,8 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use tidemark_engine::data::{Batch, BatchBuilder};
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::{Batch, BatchBuilder};
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tidemark_engine::model::RetentionPolicyId;
+use tidemark_engine::data::RetentionPolicyId;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 
 use super::forward_path::ForwardPath;

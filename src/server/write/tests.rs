@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
+use tidemark_engine::data::{Batch, DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::{
-    Batch, DatabaseId, FieldType, NodeId, RetentionPolicyId, ShardGroupId, ShardId,
-};
 use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_model::FieldType;
 
 use super::*;
 
@@ -447,7 +446,7 @@ fn structured_points_are_routed_and_published_like_lines() {
     let mut points = Points::default();
     for (value, time) in [(1, NOW), (2, NOW - 2 * HOUR), (3, 1), (4, NOW)] {
         let series = points.series(b"m", [(&b"t"[..], &b"a b"[..])]);
-        points.add(series, time, [(&b"v"[..], tidemark_engine::model::Value::Integer(value))]);
+        points.add(series, time, [(&b"v"[..], tidemark_model::Value::Integer(value))]);
     }
     let error =
         block_on(writer.write_points(&request(""), &points)).expect_err("the expired point must be rejected");

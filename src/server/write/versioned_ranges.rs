@@ -1,6 +1,7 @@
 //! Time ranges in which a replica stored late rows, with the versions of those rows.
 
-use tidemark_engine::model::{TimeRange, Version};
+use tidemark_engine::data::Version;
+use tidemark_model::TimeRange;
 
 use super::late_points::RANGES_MAX;
 

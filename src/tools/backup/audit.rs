@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tidemark_cli::{errln, outln};
 use tidemark_engine::compact::manifest::FileEntry;
-use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId};
+use tidemark_engine::data::{NodeId, RetentionPolicyId, ShardId};
 use tidemark_engine::store::FileIdentity;
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 

@@ -7,8 +7,9 @@ use serde_json::Value;
 use tidemark_cli::server::BackupArgs;
 use tidemark_cli::{errln, outln};
 use tidemark_config::Size;
-use tidemark_engine::model::{ShardId, TimeRange};
+use tidemark_engine::data::ShardId;
 use tidemark_meta::{BackupPoint, ClusterMeta, Command};
+use tidemark_model::TimeRange;
 
 use super::audit::Audit;
 use super::download::{Download, Downloaded};

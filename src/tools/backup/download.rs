@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tidemark_cli::{errln, outln};
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardInfo};
 

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use chrono::{DateTime, Datelike, NaiveDate};
-use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId, TimeRange};
+use tidemark_engine::data::{NodeId, RetentionPolicyId, ShardId};
+use tidemark_model::TimeRange;
 
 use crate::repository::coverage::Coverage;
 use crate::repository::loss::{LossRecord, PossibleLoss};

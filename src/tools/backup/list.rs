@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tidemark_cli::server::ListArgs;
 use tidemark_cli::{errln, outln};
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::keep::{Candidate, loss_after, losses};
 use crate::Result;

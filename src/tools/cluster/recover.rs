@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_lite::future::block_on;
 use tidemark_cli::server::{RecoverArgs, config_file};
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::NodeInfo;
 use tidemark_meta::admin::WAITING_FOR_CLUSTER;
 use tidemark_meta::codec::{FORMAT, decode_meta};

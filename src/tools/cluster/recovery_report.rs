@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use tidemark_cli::outln;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::NodeInfo;
 use tidemark_meta::store::recover::RecoveryPlan;
 

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{self, BinaryCodec};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, BinaryCodec};
 use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, FEATURE_LEVEL, ShardGroupInfo, ShardInfo};

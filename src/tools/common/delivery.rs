@@ -3,7 +3,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{OwnerState, ShardGroupInfo, ShardInfo};
 
 use super::admin_client::{AdminClient, Import, Installed, ShardReplica};

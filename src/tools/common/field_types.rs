@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::FieldType;
 use tidemark_influxql::quote_ident;
+use tidemark_model::FieldType;
 
 use super::admin_client::AdminClient;
 use crate::Result;

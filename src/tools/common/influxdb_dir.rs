@@ -6,9 +6,9 @@ use std::path::{Component, Path};
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
+use tidemark_engine::data::{ShardGroupId, ShardRef};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
 use super::admin_client::AdminClient;

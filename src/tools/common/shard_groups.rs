@@ -1,7 +1,7 @@
 //! Creates shard groups on the target that cover the source's time ranges.
 
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command};
+use tidemark_model::TimeRange;
 
 use super::admin_client::AdminClient;
 use super::units::format_time;

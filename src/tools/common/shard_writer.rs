@@ -5,10 +5,11 @@
 
 use smallvec::SmallVec;
 use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::Column;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::{Column, FieldType};
 use tidemark_engine::tsm::{FieldId, TsmWriter};
 use tidemark_meta::data::shard_position;
+use tidemark_model::FieldType;
 
 use crate::{Result, to_message};
 

@@ -8,9 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use tidemark_engine::compact::offline::RowReader;
+use tidemark_engine::data::{Column, Field, Rows};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, Field, Rows, TimeRange, series_key};
+use tidemark_model::{TimeRange, series_key};
 
 use super::field_types::{PREFERENCE, Types};
 use crate::tsm1::key;
@@ -157,7 +158,8 @@ impl Output {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{ColumnData, FieldType};
+    use tidemark_engine::data::ColumnData;
+    use tidemark_model::FieldType;
 
     use super::*;
     use crate::tsm1::tsm_file::TsmFile;

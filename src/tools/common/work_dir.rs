@@ -4,7 +4,7 @@
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
 
-use tidemark_engine::model::binary;
+use tidemark_engine::data::binary;
 
 use super::file_owner::{Owner, create_owned_dir, give_away};
 use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};

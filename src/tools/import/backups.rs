@@ -180,7 +180,7 @@ fn missing_elsewhere(shards: &mut FoundShards) -> &mut Vec<String> {
 fn read_newest(
     paths: &[PathBuf],
     database: Option<&str>,
-    decode: fn(&[u8]) -> Result<InfluxMeta, tidemark_engine::model::binary::Malformed>,
+    decode: fn(&[u8]) -> Result<InfluxMeta, tidemark_engine::data::binary::Malformed>,
 ) -> Result<Option<(usize, InfluxMeta)>> {
     let mut newest = None;
     for (at, path) in paths.iter().enumerate().rev() {

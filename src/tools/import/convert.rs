@@ -15,13 +15,14 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use smallvec::SmallVec;
+use tidemark_engine::data::Column;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, FieldType, TimeRange, series_key};
 use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
 use tidemark_meta::{ShardGroupInfo, ShardInfo, shard_group};
+use tidemark_model::{FieldType, TimeRange, series_key};
 
 use super::fields::{Checksum, Fields, Measurement};
 use super::merged_input::{Diagnostics, Inputs, Series};

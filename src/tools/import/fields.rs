@@ -2,8 +2,9 @@
 //! the input.
 
 use hashbrown::HashMap;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
+use tidemark_model::{FieldType, series_key};
 
 /// A value count and an order-independent checksum over series, timestamps and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -151,7 +152,7 @@ impl Measurement {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::Bitmap;
+    use tidemark_engine::data::Bitmap;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidemark_cli::outln;
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
+use tidemark_model::TimeRange;
 
 use super::convert::{ImportTask, TaskOutcome, convert, stray_ranges};
 use super::estimate::worker_count;

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use smallvec::SmallVec;
-use tidemark_engine::model::binary::Malformed;
-use tidemark_engine::model::{FieldType, TimeRange};
+use tidemark_engine::data::binary::Malformed;
+use tidemark_model::{FieldType, TimeRange};
 
 use super::archives::{Origins, has_extension, unpack};
 use super::source::{ShardFiles, tombstone_path};

@@ -1,6 +1,6 @@
 //! Converts InfluxDB's metadata to a [`Schema`].
 
-use tidemark_engine::model::DatabaseId;
+use tidemark_engine::data::DatabaseId;
 use tidemark_meta::{
     ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
 };

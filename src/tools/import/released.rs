@@ -10,8 +10,8 @@
 use std::fs;
 use std::path::Path;
 
+use tidemark_engine::data::binary::{BinaryCodec, decode_exact};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{BinaryCodec, decode_exact};
 
 use super::skipped::SkippedFile;
 use super::state::{Entry, MeasurementTotals, Progress, TaskId, TaskRecord};

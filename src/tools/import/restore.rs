@@ -2,7 +2,7 @@
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::data::ShardGroupId;
 use tidemark_meta::ClusterMeta;
 
 use super::importer::Importer;

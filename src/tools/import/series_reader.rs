@@ -2,10 +2,11 @@
 //! each field to one type.
 
 use smallvec::{SmallVec, smallvec};
-use tidemark_engine::model::binary::Malformed;
-use tidemark_engine::model::{Column, ColumnData, FieldType, TimeRange, Value};
+use tidemark_engine::data::binary::Malformed;
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::tsm::block::join_groups;
 use tidemark_engine::tsm::{BlockRows, FieldId};
+use tidemark_model::{FieldType, TimeRange, Value};
 
 use super::merged_input::{Diagnostics, FieldParts, Input, Inputs, Series, Values, overlaps};
 use crate::tsm1::block::{Block, Decoder};

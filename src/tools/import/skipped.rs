@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
-use tidemark_engine::model::Value;
 use tidemark_line_protocol::format::{put_field_key, put_value};
+use tidemark_model::Value;
 
 use super::source::SourceGroup;
 use crate::common::file_owner::{Owner, give_away};

@@ -5,9 +5,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::stats::ShardLoad;
 use tidemark_meta::width;
+use tidemark_model::{TimeRange, series_key};
 
 use super::inventory::location;
 use crate::common::metadata::Schema;

@@ -12,9 +12,9 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use tidemark_engine::data::binary;
 use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary;
 use tidemark_engine::{binary_enum, binary_struct};
 use xxhash_rust::xxh3::xxh3_64;
 

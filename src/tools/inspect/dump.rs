@@ -3,8 +3,8 @@
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
+use tidemark_engine::data::versions::is_version_column;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::versions::is_version_column;
 
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::rows::TolerantReader;

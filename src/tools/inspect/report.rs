@@ -6,9 +6,9 @@ use std::fmt::Display;
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_engine::model::series_key;
-use tidemark_engine::model::versions::is_version_column;
+use tidemark_engine::data::versions::is_version_column;
 use tidemark_engine::tsm::SeriesEntry;
+use tidemark_model::series_key;
 
 use super::layout::{DataLayout, Shard};
 use super::rows::TolerantReader;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::compact::tombstone::{Tombstone, masks};
+use tidemark_engine::data::versions::is_version_column;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::versions::is_version_column;
 use tidemark_engine::tsm::{
     BlockCache, BlockEntry, BlockRows, ColumnSelection, Schema, SeriesEntry, TsmReader,
 };

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::rc::Rc;
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::disk::remove_engine_files;
 use tidemark_engine::journal::Corruption;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{Placement, Store, StoreOptions};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
@@ -85,13 +85,12 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
 #[cfg(test)]
 mod tests {
     use tidemark_engine::compact::offline::compact_to_single_file;
+    use tidemark_engine::data::{BatchBuilder, ColumnData, ShardGroupId, ShardId};
     use tidemark_engine::disk::Disk;
-    use tidemark_engine::model::batch::put_value;
-    use tidemark_engine::model::{
-        BatchBuilder, ColumnData, FieldType, ShardGroupId, ShardId, Value, series_key,
-    };
     use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader};
     use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
+    use tidemark_model::point::put_value;
+    use tidemark_model::{FieldType, Value, series_key};
 
     use super::*;
 

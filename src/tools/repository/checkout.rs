@@ -7,7 +7,7 @@ use std::path::Path;
 
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 
 use super::Repository;
 use super::files::{StoredFile, read_file};

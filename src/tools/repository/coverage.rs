@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 
 use super::scope::Scope;
 use super::snapshot::Snapshot;

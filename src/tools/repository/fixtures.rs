@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
 
 use super::scope::Scope;

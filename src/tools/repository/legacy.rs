@@ -15,7 +15,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::codec::decode_meta;
 pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_KEY;

@@ -55,7 +55,7 @@ pub(crate) fn affects_files(cause: LossCause) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::NodeId;
+    use tidemark_engine::data::NodeId;
     use tidemark_meta::LossCause::{CorruptFile, DroppedHints, LostShard};
     use tidemark_meta::LossReport;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use tidemark_cli::server::Selection;
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::{ShardId, TimeRange};
+use tidemark_engine::data::ShardId;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
+use tidemark_model::TimeRange;
 
 use crate::Result;
 use crate::common::units::{format_time, parse_time};

@@ -9,13 +9,14 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
+use tidemark_engine::data::{Column, NodeId, Rows};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, FieldType, NodeId, Rows, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::admin::node_name;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
+use tidemark_model::{FieldType, TimeRange, series_key};
 
 use super::field_types::conflict_error;
 use super::tasks::Task;

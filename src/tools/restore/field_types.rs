@@ -15,9 +15,9 @@ use tidemark_engine::compact::offline::RowReader;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{FieldType, TimeRange};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::ClusterMeta;
+use tidemark_model::{FieldType, TimeRange};
 
 use super::tasks::Task;
 use crate::Result;

@@ -23,7 +23,7 @@ use std::time::Instant;
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::model::ShardId;
+use tidemark_engine::data::ShardId;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::apply::check_name;
 use tidemark_meta::directory_kind::is_backup;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::node_name;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
+use tidemark_model::TimeRange;
 
 use crate::common::shard_groups::{RequiredRange, subtract};
 use crate::select::Part;

@@ -8,8 +8,8 @@ use futures_lite::future::block_on;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::{ShardId, ShardRef};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use super::Selected;

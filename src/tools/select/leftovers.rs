@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::ShardId;
+use tidemark_engine::data::ShardId;
 use tidemark_meta::ShardGroupInfo;
 
 use super::snapshots::{Request, has_files};

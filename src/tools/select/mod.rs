@@ -21,7 +21,7 @@ mod snapshots;
 use std::path::Path;
 
 use tidemark_cli::server::SnapshotChoice;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use self::clusters::Index;

@@ -8,9 +8,10 @@ use std::path::Path;
 
 use futures_lite::future::block_on;
 use tidemark_engine::compact::offline::RowReader;
+use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
 use tidemark_meta::ShardGroupInfo;
+use tidemark_model::TimeRange;
 
 use super::identity::OtherNames;
 use super::renames;

@@ -15,9 +15,10 @@
 //! followed by bits, most significant first. Strings are length-prefixed and Snappy-compressed. For floats,
 //! see float.rs.
 
-use tidemark_engine::model::binary::Malformed;
-use tidemark_engine::model::varint::unzigzag;
-use tidemark_engine::model::{ColumnData, FieldType};
+use tidemark_engine::data::ColumnData;
+use tidemark_engine::data::binary::Malformed;
+use tidemark_model::FieldType;
+use tidemark_model::varint::unzigzag;
 
 use super::{ByteReader, Result, checksum, float, simple8b};
 

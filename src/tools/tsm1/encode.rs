@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::varint::{put_varint, zigzag};
-use tidemark_engine::model::{ColumnData, FieldType};
+use tidemark_engine::data::ColumnData;
+use tidemark_model::FieldType;
+use tidemark_model::varint::{put_varint, zigzag};
 
 use super::block::TYPES;
 use super::{checksum, float, simple8b};

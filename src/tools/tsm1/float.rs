@@ -9,7 +9,7 @@
 //! A window is the `width` bits after `lead` leading zeros. A sentinel NaN ends the stream, and the last byte
 //! is padded with zeros.
 
-use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::data::binary::Malformed;
 
 use super::Result;
 

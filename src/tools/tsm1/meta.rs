@@ -2,7 +2,7 @@
 //! because influxd fails to start if a zero value is omitted.
 
 use prost::Message;
-use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::data::binary::Malformed;
 
 use super::{ByteReader, Result};
 

@@ -29,8 +29,8 @@ mod tests;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use tidemark_engine::model::binary::Malformed;
-use tidemark_engine::model::varint::take_varint;
+use tidemark_engine::data::binary::Malformed;
+use tidemark_model::varint::take_varint;
 
 type Result<T, E = Malformed> = std::result::Result<T, E>;
 

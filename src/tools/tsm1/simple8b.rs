@@ -1,7 +1,7 @@
 //! Simple8b integer packing. The top four bits of each 64-bit word select the number and width of its values.
 //! The first value is in the lowest bits, and words are always full.
 
-use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::data::binary::Malformed;
 
 use super::Result;
 

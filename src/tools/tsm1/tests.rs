@@ -6,7 +6,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use proptest::prelude::*;
-use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn, Value};
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
+use tidemark_model::{FieldType, Value};
 
 use super::block::{Block, Decoder};
 use super::tsm_file::{ReadAheadBuffer, TsmFile};
@@ -93,7 +94,7 @@ fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, s
     while keys.next()? {
         let (mut times, mut values) = (Vec::new(), Column::empty(keys.field_type).data);
         for entry in &keys.entries {
-            let corrupt = |error: tidemark_engine::model::binary::Malformed| super::Corruption {
+            let corrupt = |error: tidemark_engine::data::binary::Malformed| super::Corruption {
                 path: path.to_owned(),
                 offset: entry.offset,
                 reason: error.0.to_owned(),

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use flate2::read::MultiGzDecoder;
-use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::data::binary::Malformed;
 
 use super::{ByteReader, Result, key};
 

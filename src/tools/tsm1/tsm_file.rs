@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use smallvec::SmallVec;
-use tidemark_engine::model::FieldType;
-use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::data::binary::Malformed;
+use tidemark_model::FieldType;
 
 use super::{ByteReader, Corruption, block};
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use tidemark_engine::model::ColumnData;
+use tidemark_engine::data::ColumnData;
 
 use super::encode;
 use super::tsm_file::{ENTRY_BYTES, MAGIC};

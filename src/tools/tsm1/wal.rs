@@ -12,8 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::binary::Malformed;
-use tidemark_engine::model::{Column, ColumnData, StringColumn};
+use tidemark_engine::data::binary::Malformed;
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
 
 use super::block::{decompress, type_of};
 use super::{ByteReader, Result};

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, Message, MessageType};
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::raft::message::{bundle, encode_message};
 use tidemark_meta::{Command, MetaStore, NoTransport, RaftRpc, StartMode};
 use tidemark_runtime::sim::Simulation;

@@ -4,15 +4,14 @@ use futures_lite::future::block_on;
 use tidemark_engine::codec::{self, CompressionTier, FloatHint, Values, timestamp};
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::tombstone::Predicate;
+use tidemark_engine::data::coverage::Span;
+use tidemark_engine::data::replica_state::SavedCoverage;
+use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, StringColumn};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::coverage::Span;
-use tidemark_engine::model::replica_state::SavedCoverage;
-use tidemark_engine::model::{
-    Batch, Column, FieldType, ShardGroupId, ShardId, StringColumn, TimeRange, Value,
-};
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, dir};
+use tidemark_model::{FieldType, TimeRange, Value};
 
 use super::wire::small_batch;
 

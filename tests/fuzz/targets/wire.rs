@@ -4,11 +4,10 @@ use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response};
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
-use tidemark_engine::model::{
-    Batch, Column, FieldType, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,
-};
+use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::scan::request::*;
+use tidemark_model::{FieldType, TimeRange, Value};
 use tidemark_net::budget::Budget;
 use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
@@ -84,7 +83,7 @@ pub fn batch(bytes: &[u8]) {
         series.get(row.series);
         let mut values = row.values;
         for (field_type, _) in batch.layout(row.layout).fields() {
-            tidemark_engine::model::batch::take_value(&mut values, field_type)
+            tidemark_model::point::take_value(&mut values, field_type)
                 .expect("BUG: a decoded batch contains an invalid value");
         }
     }
@@ -96,7 +95,8 @@ pub fn batch_seeds() -> Vec<Vec<u8>> {
 
 /// Returns a batch of two series, each with a float field and a string field.
 pub fn small_batch() -> Batch {
-    use tidemark_engine::model::{BatchBuilder, FieldType, series_key};
+    use tidemark_engine::data::BatchBuilder;
+    use tidemark_model::{FieldType, series_key};
     let mut builder = BatchBuilder::new();
     for key in [b"cpu,host=a".as_slice(), b"cpu,host=b"] {
         let series = builder.add_series(series_key::hash(key), key);

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark::write::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest, Writer};
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, MetaError, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};

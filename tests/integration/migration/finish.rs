@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tidemark_engine::model::ColumnData;
+use tidemark_engine::data::ColumnData;
 
 use super::import_metadata::{assert_shows, continuous_query};
 use super::import_schema_changes::{import, portable_backup};

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::json;
-use tidemark_engine::model::ColumnData;
+use tidemark_engine::data::ColumnData;
 use tidemark_tools::tsm1::meta::{Database, InfluxMeta};
 
 use crate::backups::backup::tidemarkd;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tidemark_engine::model::{ColumnData, StringColumn};
+use tidemark_engine::data::{ColumnData, StringColumn};
 use tidemark_tools::tsm1::meta::{
     ContinuousQuery, Database, Group, InfluxMeta, Policy, Privilege, Shard, Subscription, User,
 };

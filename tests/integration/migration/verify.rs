@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use tidemark_engine::model::ColumnData;
+use tidemark_engine::data::ColumnData;
 
 use super::import_metadata::continuous_query;
 use super::import_schema_changes::{import, portable_backup};

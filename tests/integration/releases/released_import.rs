@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use tidemark_engine::model::binary::decode_exact;
+use tidemark_engine::data::binary::decode_exact;
 
 use crate::releases::released_cluster::use_directories;
 use crate::support::Node;

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::{BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{BatchBuilder, FieldType, ShardGroupId, ShardId, Value, series_key};
 use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, Value, series_key};
 
 use crate::backups::backup::{stdout_of_success, tidemarkd};
 use crate::support::Node;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidemark::write::Consistency;
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, ShardInfo};
 
 use super::checks::{g1, g2, g6};

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
 
 use super::checks::{Verdict, g7};
 use super::disks::Contents;

@@ -5,15 +5,16 @@ use std::rc::Rc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
+use tidemark_engine::data::{Batch, NodeId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::journal::{JournalOptions, Replay};
-use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{Batch, FieldType, NodeId, ShardId, ShardRef, TimeRange, Value, series_key};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::{Placement, Store, StoreOptions};
 use tidemark_engine::wal::{Entry, decode_entries};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use super::history::{Key, MEASUREMENTS, OperationId, Values, Written};
 

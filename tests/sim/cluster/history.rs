@@ -7,8 +7,9 @@ use std::fmt;
 use std::ops::Range;
 
 use tidemark::write::Consistency;
-use tidemark_engine::model::{NodeId, SeriesKey, ShardId, Value};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::{ClusterMeta, ShardInfo};
+use tidemark_model::{SeriesKey, Value};
 
 use super::names::policy;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use tidemark::write::Consistency;
-use tidemark_engine::model::Value;
+use tidemark_model::Value;
 use tidemark_query::result::{Cell, CollectingSink};
 
 use super::checks::{Response, g2, g3, g4};

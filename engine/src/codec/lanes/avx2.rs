@@ -6,8 +6,9 @@
 use std::arch::x86_64::*;
 use std::mem::MaybeUninit;
 
+use tidemark_model::cpu::Avx2;
+
 use super::{Lanes, Simd, each};
-use crate::cpu::Avx2;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Register(__m256i);

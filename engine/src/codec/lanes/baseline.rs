@@ -2,8 +2,9 @@
 
 use std::mem::MaybeUninit;
 
+use tidemark_model::cpu::Baseline;
+
 use super::{Lanes, SHIFT_ORDER, Simd, each};
-use crate::cpu::Baseline;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Array([i64; 4]);

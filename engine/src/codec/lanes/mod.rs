@@ -12,7 +12,7 @@ mod sse2;
 
 use std::mem::MaybeUninit;
 
-use crate::cpu::InstructionSet;
+use tidemark_model::cpu::InstructionSet;
 
 /// The order of the `shifts` argument of [`Lanes::with_upper`]: `shifts[i]` applies to value
 /// `SHIFT_ORDER[i]`. It matches the order of the AVX2 unpack instructions.
@@ -140,10 +140,10 @@ pub(crate) fn map_one<S: Simd>(cpu: S, value: i64, map: &mut impl Transform<S::L
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidemark_model::cpu::Baseline;
+    use tidemark_model::dispatch;
 
     use super::*;
-    use crate::cpu::Baseline;
-    use crate::dispatch;
 
     /// Asserts that an expression gives the same result with the best and the baseline instruction set.
     macro_rules! same {

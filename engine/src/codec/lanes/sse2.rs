@@ -3,8 +3,9 @@
 use std::arch::x86_64::*;
 use std::mem::MaybeUninit;
 
+use tidemark_model::cpu::Baseline;
+
 use super::{Lanes, SHIFT_ORDER, Simd, each};
-use crate::cpu::Baseline;
 
 #[derive(Clone, Copy)]
 pub(crate) struct RegisterPair(__m128i, __m128i);

@@ -9,6 +9,8 @@ mod series;
 
 use std::collections::VecDeque;
 
+use tidemark_model::FieldType;
+
 use self::numbering::TagSetNumbers;
 use self::series::Aggregator;
 use super::chunk::CHUNK_ROWS;
@@ -18,9 +20,9 @@ use super::request::{PartialCall, ScanChunk, ScanRequest};
 use super::rows::{Buffers, VALUE_NS};
 use super::tag_set_key::{self, KEY_NS, KeyRef};
 use super::tag_sets::{TagSets, access_pattern};
+use crate::data::{StringColumn, Window};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{FieldType, StringColumn, Window};
 
 /// Tag sets with more windows are worth passing on as soon as each is complete.
 const KEY_ORDER_WINDOWS_MAX: u64 = 128;

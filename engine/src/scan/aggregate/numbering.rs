@@ -4,7 +4,7 @@ use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 
-use crate::model::StringColumn;
+use crate::data::StringColumn;
 use crate::scan::budget::Budget;
 use crate::scan::tag_set_key::{KeyEncoder, KeyRef};
 

@@ -8,10 +8,12 @@
 //! * Without `GROUP BY time`, `first` scans from the start of the series and `last` from the end. The scan
 //!   stops as soon as every call has a value or cannot beat the value from another series of the tag set.
 
+use tidemark_model::{TimeRange, Value};
+
 use super::numbering::TagSetNumbers;
+use crate::data::{Column, Window};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Column, TimeRange, Value, Window};
 use crate::scan::budget::Budget;
 use crate::scan::context::ReadContext;
 use crate::scan::cursor::advance;

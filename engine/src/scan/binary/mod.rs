@@ -6,10 +6,12 @@
 
 mod pushdown;
 
+use tidemark_model::FieldType;
+
 use super::request::*;
-use crate::model::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
-use crate::model::column_binary::{put_numbers, take_numbers};
-use crate::model::{Column, FieldType, ShardRef, StringColumn};
+use crate::data::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
+use crate::data::column_binary::{put_numbers, take_numbers};
+use crate::data::{Column, ShardRef, StringColumn};
 use crate::{binary_enum, binary_struct};
 
 /// Expressions nested deeper than this are rejected as malformed. The nesting limit for InfluxQL statements

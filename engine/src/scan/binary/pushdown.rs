@@ -3,9 +3,9 @@
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
 
-use crate::model::Window;
-use crate::model::binary::{BinaryCodec, Malformed, take_byte};
-use crate::model::column_binary::{put_numbers, take_numbers};
+use crate::data::Window;
+use crate::data::binary::{BinaryCodec, Malformed, take_byte};
+use crate::data::column_binary::{put_numbers, take_numbers};
 use crate::scan::request::{Derivation, Ranking, Selection};
 use crate::scan::summary::{Moments, Segment, Sketch, Summary, Sums, ValueCounts, WindowSummary};
 use crate::{binary_enum, binary_struct};

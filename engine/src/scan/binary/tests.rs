@@ -4,12 +4,13 @@
 use proptest::prelude::*;
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
+use tidemark_model::{TimeRange, Value};
 
 use super::*;
 use crate::Error;
-use crate::model::Window;
-use crate::model::binary::{decode_exact, encode};
-use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter, TimeRange, Value};
+use crate::data::Window;
+use crate::data::binary::{decode_exact, encode};
+use crate::data::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter};
 use crate::scan::summary::{Moments, Segment, Summary, ValueCounts, WindowSummary};
 
 fn name() -> impl Strategy<Value = Vec<u8>> {

@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use hashbrown::HashTable;
 use smallvec::{SmallVec, smallvec};
+use tidemark_model::series_key;
 
 pub(crate) use self::read::read_tag_set;
 use self::window::{Batch, Candidate, Rank, WindowCandidates};
@@ -24,8 +25,8 @@ use super::projection::OutputRows;
 use super::request::{Ranking, ScanChunk, ScanGroup, Selection};
 use super::rows::pick_rows;
 use super::window::{runs, window_bounds};
+use crate::data::{Column, kernel};
 use crate::error::Result;
-use crate::model::{Column, kernel, series_key};
 use crate::task::YieldBudget;
 
 /// Approximate cost in nanoseconds of storing, sorting or copying a candidate.

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use crate::data::{Column, ColumnData};
 use crate::error::{Error, Result};
-use crate::model::{Column, ColumnData};
 use crate::scan::projection::OutputRows;
 use crate::scan::request::Selection;
 

@@ -16,11 +16,13 @@
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
+use tidemark_model::TimeRange;
+
 use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
+use crate::data::{Rows, split_for_merge};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Rows, TimeRange, split_for_merge};
 use crate::scan::context::directed_time;
 use crate::scan::source::{BlockList, LimitHint, SeriesLocation, Sources, UnreadBlock};
 

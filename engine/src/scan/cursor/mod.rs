@@ -15,12 +15,13 @@ mod merge;
 
 use std::collections::VecDeque;
 
+use tidemark_model::TimeRange;
+
 use self::merge::Merge;
 use super::context::ReadContext;
 use super::source::{LimitHint, Listed, SeriesLocation, Sources, UnreadBlock};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 
 /// The most sources that are listed at once, without a chance to yield.
 const LISTED_SOURCES_MAX: usize = 16;

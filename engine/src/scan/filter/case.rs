@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use tidemark_model::FieldType;
+
 use super::operate::{ConditionResult, Operand, OperandValues, to_bitmap};
-use crate::model::{Bitmap, FieldType, StringColumn};
+use crate::data::{Bitmap, StringColumn};
 
 /// Evaluates `arguments`, which are pairs of a condition and a value, then an optional default value.
 ///

@@ -7,8 +7,9 @@ use std::borrow::Cow;
 
 use super::operate::{Operand, map2, present_in_both};
 #[cfg(test)]
-use crate::model::FieldType;
-use crate::model::Value;
+use tidemark_model::FieldType;
+
+use tidemark_model::Value;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Function {
@@ -101,7 +102,7 @@ fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand
             Operand::Integer(..) | Operand::Unsigned(..) => return argument,
             Operand::Float(mut values, present) if matches!(function, Function::Floor) => {
                 let numbers = values.to_mut();
-                crate::dispatch!(|| for number in numbers {
+                tidemark_model::dispatch!(|| for number in numbers {
                     *number = number.floor();
                 });
                 return Operand::Float(values, present);

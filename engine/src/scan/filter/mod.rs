@@ -26,8 +26,11 @@ use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
 use crate::index::tag_filter::compile_pattern;
 #[cfg(test)]
-use crate::model::FieldType;
-use crate::model::{Bitmap, Column, ColumnData, StringColumn, Value};
+use tidemark_model::FieldType;
+
+use tidemark_model::Value;
+
+use crate::data::{Bitmap, Column, ColumnData, StringColumn};
 
 mod case;
 mod math;
@@ -189,7 +192,7 @@ pub(crate) fn retain_rows(column: &mut Column, selected: &Bitmap) {
 /// Returns the indexes of the set bits in ascending order.
 pub fn selected_rows(selected: &Bitmap) -> Vec<usize> {
     let mut rows = Vec::with_capacity(selected.count());
-    crate::model::kernel::for_each_present(Some(selected), 0..selected.len, |row| rows.push(row));
+    crate::data::kernel::for_each_present(Some(selected), 0..selected.len, |row| rows.push(row));
     rows
 }
 

@@ -5,8 +5,10 @@
 
 use std::borrow::Cow;
 
+use tidemark_model::{FieldType, Value};
+
 use super::super::request::BinaryOp;
-use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
+use crate::data::{Bitmap, Column, ColumnData, StringColumn};
 
 /// The result type of dividing two integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -384,7 +386,7 @@ fn test_each<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> Vec<bool> {
         }
     }
     let mut results = vec![false; values.len()];
-    crate::dispatch!(|| fill(&mut results, values, test));
+    tidemark_model::dispatch!(|| fill(&mut results, values, test));
     results
 }
 

@@ -5,10 +5,11 @@ use std::borrow::Cow;
 use tidemark_calendar::arithmetic::{add_months, truncate};
 use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
+use tidemark_model::{FieldType, Value};
 
 use super::case;
 use super::operate::Operand;
-use crate::model::{Column, FieldType, Value};
+use crate::data::Column;
 use crate::scan::request::Expr;
 
 #[derive(Debug, Clone, Copy)]

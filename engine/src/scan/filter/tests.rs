@@ -1,6 +1,6 @@
 use super::*;
-use crate::model::{SeriesKey, series_key};
 use proptest::prelude::*;
+use tidemark_model::{SeriesKey, series_key};
 
 fn field(name: &str) -> Expr {
     Expr::Field(name.into())

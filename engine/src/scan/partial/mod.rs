@@ -19,6 +19,7 @@ mod state;
 use std::ops::Range;
 
 use smallvec::SmallVec;
+use tidemark_model::{FieldType, Value};
 
 use self::slots::Slots;
 use self::state::{State, pick};
@@ -26,7 +27,7 @@ use super::open_chunk::OPEN_CHUNK_BYTES;
 use super::request::{Groups, PartialCall, PartialColumn, PartialKind};
 use super::summary::SummaryBuilder;
 use super::window::runs;
-use crate::model::{Column, FieldType, Value, Window};
+use crate::data::{Column, Window};
 use crate::task::YieldBudget;
 
 /// The number of windows merged between yield checks.

@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
+use tidemark_model::FieldType;
+
 use super::SlotRun;
-use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, kernel};
+use crate::data::{Bitmap, Column, ColumnData, StringColumn, kernel};
 use crate::scan::request::{PartialColumn, PartialKind};
 
 /// Minimum total number of rows for summing the floats of several windows in one interleaved loop. For fewer

@@ -1,6 +1,6 @@
 use super::*;
-use crate::model::ColumnData;
-use crate::model::kernel;
+use crate::data::ColumnData;
+use crate::data::kernel;
 use proptest::prelude::*;
 
 const KINDS: [PartialKind; 6] = [

@@ -12,9 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use tidemark_model::varint::{put_prefixed, take_prefixed};
+use tidemark_model::{FieldType, series_key};
+
 use crate::error::Result;
-use crate::model::varint::{put_prefixed, take_prefixed};
-use crate::model::{FieldType, series_key};
 use crate::scan::budget::Budget;
 use crate::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use crate::scan::top_series::TopSeries;

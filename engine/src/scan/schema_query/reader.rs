@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_model::{TimeRange, series_key};
+
 use super::file_batch::{CatalogUse, FileBatch, QueryFile};
 use super::listing::{Listing, NAME_NS};
+use crate::data::TagFilter;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
-use crate::model::{TagFilter, TimeRange, series_key};
 use crate::scan::budget::Budget;
 use crate::scan::request::{SchemaQuery, SchemaQueryKind};
 use crate::scan::source::{AccessPattern, ShardFiles, ShardSources, Sources};

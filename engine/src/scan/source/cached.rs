@@ -2,11 +2,13 @@
 
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::{Block, BlockData, BlockListing, LimitHint, SeriesInSource, Sources};
 use crate::cache::ReadSelection;
+use crate::data::Rows;
 use crate::disk::Disk;
 use crate::limits::{BLOCK_ROWS_MAX, rows_max};
-use crate::model::{Rows, TimeRange};
 use crate::shard::CacheView;
 
 /// Number of rows to copy first for a descending scan without a small limit, which often needs no others.

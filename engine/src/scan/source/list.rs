@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::{
     Block, BlockData, Entries, INPUT_NS, LIST_BLOCK_NS, LimitHint, SeriesInSource, SeriesLocation, Source,
     Sources, UNCHARGED_BYTES_MAX, UnreadBlock,
@@ -10,7 +12,6 @@ use super::{
 use crate::cache::ReadSelection;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 use crate::shard::CacheView;
 
 /// The outcome of [`Sources::try_list`].

@@ -23,6 +23,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
+use tidemark_model::TimeRange;
 
 use self::series::{MirrorFile, SeriesInput};
 use super::request::ScanCost;
@@ -31,11 +32,11 @@ use crate::account::Charge;
 use crate::cache::SeriesReader;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::Mask;
+use crate::data::{Rows, TagFilter};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::TagMatcher;
-use crate::model::{Rows, TagFilter, TimeRange};
 use crate::shard::CacheView;
 use crate::task::YieldBudget;
 use crate::tsm::{BlockEntry, ChunkTable, FieldPositions, FileMeasurement, SeriesFingerprint, TsmReader};

@@ -6,10 +6,12 @@
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::{FileSource, FileTombstones, ShardSources, Source, Sources};
+use crate::data::versions;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{TimeRange, versions};
 use crate::scan::budget::Budget;
 use crate::shard::{CacheView, ShardReadView};
 use crate::task::YieldBudget;

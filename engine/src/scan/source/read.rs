@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_model::{FieldType, TimeRange};
 
 use super::{Block, BlockData, LimitHint, Source, Sources, UnreadBlock};
+use crate::data::{Column, Field, Rows, versions};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Column, Field, FieldType, Rows, TimeRange, versions};
 use crate::tsm::{ColumnSelection, FileColumn};
 
 /// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.

@@ -8,11 +8,13 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_model::{FieldType, TimeRange};
+
 use super::{Block, BlockData, MatchedSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
+use crate::data::{Rows, versions};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{FieldType, Rows, TimeRange, versions};
 use crate::tsm::FileColumn;
 
 /// The part of a block that remains after applying tombstones.

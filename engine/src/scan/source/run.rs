@@ -1,6 +1,6 @@
 //! Consecutive series of a scan, stored without an allocation for each.
 
-use crate::model::StringColumn;
+use crate::data::StringColumn;
 use crate::tsm::LazyBlockList;
 
 /// Identifies a series within one source.

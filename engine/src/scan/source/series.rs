@@ -8,12 +8,13 @@
 
 use std::collections::VecDeque;
 
+use tidemark_model::series_key;
+
 use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, SeriesRun, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::{MEASUREMENT, MatchCost, TagMatcher};
-use crate::model::series_key;
 use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprint};
 
 /// A stream of series in key order, returned by [`Sources::series`].

@@ -2,9 +2,11 @@
 
 use std::cell::RefMut;
 
+use tidemark_model::Value;
+
 use super::{Block, BlockData, Source, Sources};
+use crate::data::{Column, ColumnData, Field, Rows};
 use crate::disk::Disk;
-use crate::model::{Column, ColumnData, Field, Rows, Value};
 use crate::tsm::{BlockEntry, ChunkTable, FieldPositions, Statistics, TableColumn, TsmReader};
 
 /// The chunk table of a file block in which each field has one type. Drop it before using the sources again.

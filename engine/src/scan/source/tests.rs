@@ -2,11 +2,12 @@
 
 use futures_lite::future::{block_on, poll_once};
 use proptest::prelude::*;
+use tidemark_model::{FieldType, SeriesKey, Value};
 
 use super::*;
 use crate::codec::CompressionTier;
+use crate::data::{BatchBuilder, Column};
 use crate::disk::sim::SimDisk;
-use crate::model::{BatchBuilder, Column, FieldType, SeriesKey, Value};
 use crate::scan::cursor::Cursor;
 use crate::task::set_preemption_check;
 use crate::tsm::{BlockCache, TsmWriter};
@@ -87,13 +88,13 @@ proptest! {
             for (number, set) in files.iter().enumerate() {
                 let keys = build_keys(&sets[set % sets.len()]);
                 let is_match = |key: &&Vec<u8>| {
-                    let tag = crate::model::series_key::tag_value(key, b"t");
-                    let measurement = crate::model::series_key::measurement_escaped(key);
+                    let tag = tidemark_model::series_key::tag_value(key, b"t");
+                    let measurement = tidemark_model::series_key::measurement_escaped(key);
                     measurement == b"m" && value.is_none_or(|value| tag.as_deref() == Some(&[b'a' + value]))
                 };
                 // Files without the measurement are not sources.
                 let has_measurement =
-                    keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
+                    keys.iter().any(|key| tidemark_model::series_key::measurement_escaped(key) == b"m");
                 if has_measurement {
                     for key in keys.iter().filter(is_match) {
                         let at = keys.iter().position(|other| other == key).expect("key not found");
@@ -129,7 +130,7 @@ async fn chained_times(cached: &[i64], hint: LimitHint) -> Result<Vec<i64>> {
     }
     let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
     for (key, times) in keys.iter().zip([cached, &[0, 99]]) {
-        let series = builder.add_series(crate::model::series_key::hash(key), key);
+        let series = builder.add_series(tidemark_model::series_key::hash(key), key);
         for &time in times {
             builder.add_row(series, layout, time, &[0]);
         }

@@ -9,11 +9,13 @@
 
 use std::rc::Rc;
 
+use tidemark_model::series_key;
+
 use super::FileSource;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
+use crate::data::FieldSet;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{FieldSet, series_key};
 use crate::scan::budget::Budget;
 use crate::scan::select::all_matching_positions;
 use crate::task::YieldBudget;

@@ -3,8 +3,10 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::{Block, BlockData, LimitHint, SeriesInSource};
-use crate::model::{Rows, TimeRange};
+use crate::data::Rows;
 
 /// A block whose rows no other source overrides and no tombstone deletes.
 #[derive(Clone)]

@@ -19,7 +19,7 @@ use self::sketch::SketchSlots;
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
 use super::request::PartialKind;
-use crate::model::{Column, ColumnData, kernel};
+use crate::data::{Column, ColumnData, kernel};
 use crate::task::YieldBudget;
 
 #[derive(Debug, Clone, PartialEq)]

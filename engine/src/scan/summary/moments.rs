@@ -1,6 +1,6 @@
 //! The mergeable state of a standard deviation.
 
-use crate::dispatch;
+use tidemark_model::dispatch;
 
 /// The number of independent sums, which hides the latency of addition.
 const LANES: usize = 16;

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use crate::model::{Column, ColumnData, FieldType, Value, kernel};
+use tidemark_model::{FieldType, Value};
+
+use crate::data::{Column, ColumnData, kernel};
 use crate::scan::order_key;
 
 /// Summarizes consecutive points of one stored series.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use hashbrown::HashMap;
 
-use crate::model::Column;
+use crate::data::Column;
 use crate::scan::order_key;
 
 /// The least number of new values that are counted at once, while more may follow.
@@ -164,7 +164,7 @@ impl ValueCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ColumnData;
+    use crate::data::ColumnData;
 
     /// Checks that no value is lost, and returns the number of entries that hold them.
     fn entries(mut values: Vec<u64>) -> usize {

@@ -11,6 +11,8 @@ use std::rc::Rc;
 
 use futures_lite::future::block_on;
 use proptest::prelude::*;
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, SeriesKey, TimeRange, Value, series_key};
 
 use super::request::*;
 use super::rows::TOP_ROWS_MAX;
@@ -18,14 +20,10 @@ use super::source::{FileSource, FileTombstones};
 use super::*;
 use crate::codec::CompressionTier;
 use crate::compact::tombstone::{Predicate, Tombstone};
+use crate::data::{BatchBuilder, Column, ShardGroupId, ShardId, ShardRef, TagFilter, Window};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::error::Error;
-use crate::model::batch::put_value;
-use crate::model::{
-    BatchBuilder, Column, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,
-    Window, series_key,
-};
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 

@@ -49,11 +49,12 @@ mod tests {
     use std::pin::pin;
 
     use futures_lite::future::{block_on, or, poll_once};
+    use tidemark_model::point::put_value;
+    use tidemark_model::{FieldType, SeriesKey, Value};
 
     use super::*;
+    use crate::data::{BatchBuilder, ShardGroupId, ShardId};
     use crate::disk::sim::SimDisk;
-    use crate::model::batch::put_value;
-    use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, Value};
     use crate::store::{ShardWrite, StoreOptions};
 
     const STEP_BYTES: u64 = 64 << 10;

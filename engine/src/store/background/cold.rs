@@ -8,8 +8,8 @@
 use std::rc::Rc;
 
 use crate::compact::plan::{LEVEL_FULL, ShardSummary};
+use crate::data::ShardId;
 use crate::disk::Disk;
-use crate::model::ShardId;
 use crate::shard::{FileSet, Shard};
 use crate::store::Store;
 

@@ -28,10 +28,10 @@ use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::{CompactionCounts, Merge, VersionFilter};
 use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
 use crate::compact::snapshot::write_snapshot;
+use crate::data::{ShardId, Version};
 use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::limits::COMPACTION_FILES_MAX;
-use crate::model::{ShardId, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::FileMeta;
 

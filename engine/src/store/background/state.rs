@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use crate::compact::merge::Merge;
 use crate::compact::tombstone::{Predicate, Tombstone};
+use crate::data::{ShardId, Version};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{ShardId, Version};
 use crate::shard::Shard;
 use crate::shard::work_list::WorkList;
 use crate::store::state::space::Work;

@@ -18,9 +18,9 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 
 use crate::compact::tombstone::Tombstone;
+use crate::data::{ShardId, ShardRef};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::{ShardId, ShardRef};
 use crate::shard::Shard;
 use crate::store::Store;
 use crate::store::commit::state::CommitOperation;

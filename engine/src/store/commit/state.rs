@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::compact::tombstone::Tombstone;
+use crate::data::{ShardRef, Version};
 use crate::error::Result;
-use crate::model::{ShardRef, Version};
 use crate::pool::Reservation;
 use crate::store::ShardWrite;
 use crate::task::Signal;

@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
+use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::ShardRef;
 use crate::store::{Placement, Store};
 use crate::wal::{EntryKind, WalReplay, dir};
 

@@ -18,11 +18,11 @@ use self::foreign::{ForeignEntries, ForeignEntry};
 use self::state::{OrphanWal, UnflushedEntries};
 use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
+use crate::data::{Batch, BatchBuilder, IdSet, ShardRef};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::{Batch, BatchBuilder, IdSet, ShardRef};
 use crate::task::join_all;
 use crate::wal::{Entry, EntryKind, WalReplay};
 

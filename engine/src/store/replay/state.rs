@@ -4,10 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::error::Error;
 use crate::journal::ReplayReport;
-use crate::model::ShardId;
 use crate::store::ShardWrite;
 use crate::task::Signal;
 use crate::wal::WalReplay;

@@ -15,10 +15,10 @@ use futures_lite::future::yield_now;
 
 use super::state::{DeferredWrite, UnflushedEntries};
 use crate::cache::InsertCounts;
+use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::DEFERRED_WRITE_BYTES_MAX;
-use crate::model::ShardRef;
 use crate::store::{Placement, ShardWrite, Store};
 use crate::wal::{WalReplay, dir};
 

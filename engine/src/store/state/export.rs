@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use crate::compact::file::ShardFile;
+use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::disk::memory::MemoryFile;
 use crate::error::Result;
-use crate::model::ShardId;
 
 /// Set in the IDs of temporary files created for an export, and in no other file ID. Startup removes such
 /// files.

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
+use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::error::Error;
-use crate::model::ShardId;
 use crate::tsm::Scrub;
 
 /// The progress of the current scrub and the time at which it continues.

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use crate::model::ShardId;
+use crate::data::ShardId;
 
 /// The interval between checks of a full disk, which bounds how late background work notices free space.
 pub(in crate::store) const CHECK_INTERVAL_NS: u64 = 1_000_000_000;

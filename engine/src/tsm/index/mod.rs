@@ -38,6 +38,8 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::block::{BlockExtent, GroupChunks, take_chunks};
 use super::key_compression::take_key;
 use super::page_layouts::{LayoutRef, PageLayouts};
@@ -46,7 +48,6 @@ use crate::codec::varint::{
     take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64, take_varint,
 };
 use crate::limits::BLOCK_ROWS_MAX;
-use crate::model::TimeRange;
 use crate::pool::MemoryCharge;
 
 pub(crate) use self::builder::PageBuilder;

@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::TsmReader;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 use crate::prefetch::prefetch;
 use crate::tsm::block_cache::CacheEntry;
 use crate::tsm::index::{BlockEntry, IndexPage, NewestBlocks};

@@ -6,13 +6,15 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_model::{FieldType, TimeRange};
+
 use super::TsmReader;
 use crate::codec::timestamp::RangeDecoder;
 use crate::codec::varint::{take_count, take_scaled};
 use crate::codec::{DecodeError, decode_range};
+use crate::data::Column;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Column, FieldType, TimeRange};
 use crate::prefetch::prefetch;
 use crate::tsm::block::{
     Chunk, ColumnChunk, ColumnLayout, STATISTICS_ROWS_MIN, decode_group_column, take_chunk,

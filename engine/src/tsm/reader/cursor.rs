@@ -8,10 +8,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_model::TimeRange;
+
 use super::{Continuation, LazyBlockList, SeriesEntry, TsmReader};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TimeRange;
 use crate::tsm::index::IndexPage;
 
 /// A cursor over the series of a file, in key order. It holds its own handle to the file.

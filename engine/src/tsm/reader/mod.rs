@@ -18,6 +18,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
+use tidemark_model::FieldType;
+
 use self::access::Access;
 use super::FieldId;
 use super::block_cache::{BlockCache, CacheEntry};
@@ -37,7 +39,6 @@ use crate::codec::DecodeError;
 use crate::codec::varint::expect_end;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::FieldType;
 use crate::postings::{self, Positions};
 use crate::task::YieldBudget;
 

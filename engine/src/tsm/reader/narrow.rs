@@ -5,10 +5,11 @@
 
 use std::rc::Rc;
 
+use tidemark_model::series_key;
+
 use super::{FileIndex, TsmReader};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::series_key;
 use crate::tsm::evictable::Charged;
 use crate::tsm::index::{IndexPage, TopLevel};
 

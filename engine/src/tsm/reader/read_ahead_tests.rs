@@ -3,13 +3,14 @@
 use std::rc::Rc;
 
 use futures_lite::future::block_on;
+use tidemark_model::{FieldType, TimeRange};
 
 use super::{TsmFile, TsmReader};
 use crate::codec::CompressionTier;
+use crate::data::{Column, ColumnData, TagFilter};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::error::{Error, Result};
-use crate::model::{Column, ColumnData, FieldType, TagFilter, TimeRange};
 use crate::scan::Scan;
 use crate::scan::request::{PartialCall, PartialKind, ScanColumn, ScanOutput, ScanRequest};
 use crate::scan::source::{FileSource, ShardSources};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use ::raft::Storage;
 use ::raft::eraftpb::{Entry, EntryType, Snapshot};
+use tidemark_engine::data::{ShardGroupId, ShardId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{ShardGroupId, ShardId, binary};
 use tidemark_engine::{Error, Result};
 
 use super::Driver;

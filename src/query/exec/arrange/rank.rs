@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::Value;
 use tidemark_engine::scan::filter::cast_value;
+use tidemark_model::Value;
 
 use super::{end_of, sort_key};
 use crate::bind::tree::SeriesKey;

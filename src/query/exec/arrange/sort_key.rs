@@ -1,7 +1,7 @@
 //! Encodes values as bytes that sort in the order of ORDER BY. No encoding is a prefix of another.
 
-use tidemark_engine::model::Value;
 use tidemark_engine::scan::filter::cast_value;
+use tidemark_model::Value;
 
 use crate::plan::Plan;
 use crate::plan::operators::SortKey;

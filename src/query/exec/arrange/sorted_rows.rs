@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
+use tidemark_model::{FieldType, Value};
 
 use super::sort_key;
 use crate::context::{QueryContext, Reservation};

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::iter::repeat_n;
 use std::rc::Rc;
 
-use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::merge_queue::MergeQueue;
+use tidemark_model::TimeRange;
 
 use crate::exec::go_heap;
 use crate::functions::steps::STEP_ROWS;

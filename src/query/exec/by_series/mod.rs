@@ -13,10 +13,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashSet;
-use tidemark_engine::model::{Column, ColumnData, FieldType, TimeRange, series_key};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::request::{ScanChunk, ScanGroup, ScanOutput};
 use tidemark_engine::task::YieldBudget;
 use tidemark_engine::task::sort::drop_gradually;
+use tidemark_model::{FieldType, TimeRange, series_key};
 
 use self::interleave::{Block, Interleaver, SeriesRows, SharedBlock};
 use super::input_batch::{InputBatch, series_id};

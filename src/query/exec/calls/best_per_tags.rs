@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::data::Column;
+use tidemark_model::FieldType;
 
 use crate::context::QueryContext;
 use crate::error::Result;

@@ -1,6 +1,6 @@
 //! Combines the results of a SELECT's function calls into rows.
 
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 
 use super::POINT_NS;
 use crate::context::QueryContext;

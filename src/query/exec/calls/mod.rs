@@ -11,7 +11,8 @@ mod summaries;
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
+use tidemark_model::{FieldType, Value};
 
 use self::best_per_tags::BestPerTags;
 pub(crate) use self::join::join;

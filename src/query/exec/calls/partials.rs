@@ -1,7 +1,7 @@
 //! Turns partial aggregates into a function's results. A partial aggregate is what the cores compute for a
 //! window, such as the sum and the count for a mean.
 
-use tidemark_engine::model::{Bitmap, Column, ColumnData};
+use tidemark_engine::data::{Bitmap, Column, ColumnData};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
 use super::summaries::{from_moments, from_segments, from_sketches, from_values};

@@ -1,9 +1,9 @@
 //! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())`, segments and sketches from the
 //! cores' summaries. Moments and values give a null for a window without a result.
 
-use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::order_key;
 use tidemark_engine::scan::summary::{Moments, Segment, Sketch, ValueCounts};
+use tidemark_model::{FieldType, Value};
 
 use crate::context::QueryContext;
 use crate::error::Result;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
 
-use tidemark_engine::model::TagFilter;
+use tidemark_engine::data::TagFilter;
 
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;

@@ -9,7 +9,7 @@ mod periods;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData};
 
 use self::lookback::Lookback;
 use self::parts::{PartInput, PartReader};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::data::Column;
 use tidemark_influxql::ast::Fill;
+use tidemark_model::FieldType;
 
 use super::periods::WindowPairs;
 use super::{CALL_NS, DateKey, first_in_order};

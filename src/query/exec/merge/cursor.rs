@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::request::{GroupValues, PartialColumn, ScanChunk, ScanGroup};
 
 use super::MergedChunk;

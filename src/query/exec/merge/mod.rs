@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::gather::{RowRef, gather};
 use tidemark_engine::scan::request::{GroupValues, Groups, ScanChunk, ScanGroup};
 

@@ -8,11 +8,12 @@
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, series_key};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::candidates::{CANDIDATE_NS, CandidateTable};
 use tidemark_engine::scan::order_key;
 use tidemark_engine::scan::request::{Ranking, ScanChunk, ScanGroup, Selection};
 use tidemark_engine::task::YieldBudget;
+use tidemark_model::series_key;
 
 use crate::bind::types::Type;
 use crate::context::QueryContext;

@@ -6,7 +6,7 @@
 //! reads each series' first row to reproduce that choice.
 
 use hashbrown::HashMap;
-use tidemark_engine::model::Column;
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanGroup};
 
 use crate::context::QueryContext;

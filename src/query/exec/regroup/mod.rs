@@ -9,8 +9,9 @@ mod partition;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::order_key;
+use tidemark_model::{FieldType, Value};
 
 use self::partition::{Tags, partition};
 use super::calls::{CallState, join};

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::data::Column;
 use tidemark_engine::scan::filter::cast_value;
 use tidemark_engine::scan::order_key;
+use tidemark_model::{FieldType, Value};
 
 use crate::context::QueryContext;
 use crate::error::Result;

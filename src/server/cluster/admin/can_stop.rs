@@ -1,6 +1,6 @@
 //! `tidemarkd cluster can-stop`.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::{ShardList, StopCheck};
 
 use super::overview::Overview;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_lite::future::yield_now;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::admin::Shard;
 use tidemark_meta::{ClusterMeta, NodeInfo, RaftStatus, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};

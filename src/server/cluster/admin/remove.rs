@@ -1,6 +1,6 @@
 //! `tidemarkd cluster remove`.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::NodeRemoval;
 use tidemark_meta::{Command, MetaError};
 

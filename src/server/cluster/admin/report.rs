@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_lite::future::{yield_now, zip};
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_exact, decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, decode_exact, decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, RaftStatus};
 

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command, RaftStatus, RetentionPolicySpec};
 

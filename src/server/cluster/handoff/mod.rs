@@ -30,9 +30,9 @@ use std::time::Duration;
 
 use tidemark_config::HintedHandoff;
 use tidemark_engine::Result;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
-use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, encode_record};
 use tidemark_meta::{LossCause, View};

@@ -4,10 +4,10 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
+use tidemark_engine::data::batch::peek_header;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::{Disk, remove_engine_files};
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay, remove_journal};
-use tidemark_engine::model::batch::peek_header;
-use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};

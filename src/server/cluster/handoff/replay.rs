@@ -12,9 +12,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::Result;
+use tidemark_engine::data::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Replay;
-use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::wal::{Entry, decode_entries, encode_record};
 
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};

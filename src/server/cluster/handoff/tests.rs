@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidemark_engine::data::binary::BinaryCodec;
+use tidemark_engine::data::{Batch, BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::binary::BinaryCodec;
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command};
+use tidemark_model::{FieldType, SeriesKey};
 use tidemark_runtime::sim::Simulation;
 
 use super::super::replication::remote_write::{ReplicaWrite, ReplicaWriteResult, decode_batches};

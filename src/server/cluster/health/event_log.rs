@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, MetaStore, OwnerState};
 
 use super::majority::live_leader;

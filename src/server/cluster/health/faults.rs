@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 use tidemark_engine::task::join::join_all;
 use tidemark_runtime::host;
 

@@ -1,6 +1,6 @@
 //! Explains why nodes cannot reach each other.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::admin::{Problem, without_name};
 use tidemark_net::mux::handshake::HandshakeError;
 

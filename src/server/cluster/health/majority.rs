@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::ClusterMeta;
 
 use super::names::node_names;

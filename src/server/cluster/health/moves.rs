@@ -1,6 +1,6 @@
 //! Finds the shards that moved to or from a node between two versions of the metadata.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};
 
 /// A change in a node's ownership of a shard.

@@ -1,6 +1,6 @@
 //! Names nodes in messages the way an operator names them in commands.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::ClusterMeta;
 pub(crate) use tidemark_meta::admin::node_name;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::admin::{Problem, counted};
 use tidemark_meta::{ClusterMeta, RaftStatus};
 

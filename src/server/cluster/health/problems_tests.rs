@@ -1,10 +1,11 @@
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardId, TimeRange};
+use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::MetaError;
 use tidemark_meta::admin::Problem;
+use tidemark_model::TimeRange;
 use tidemark_net::mux::handshake::HandshakeError;
 
 use super::faults::Fault;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::admin::{AffectedRange, Problem};
+use tidemark_model::TimeRange;
 
 /// The most ranges in one problem. `SHOW REPLICATION` and `SHOW LOSS` list all of them.
 const LISTED_RANGES_MAX: usize = 20;

@@ -10,8 +10,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};

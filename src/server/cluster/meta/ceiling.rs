@@ -7,9 +7,9 @@
 //! Release b23b4cde skips the second kind.
 
 use futures_lite::future::or;
+use tidemark_engine::data::binary::{decode_exact, encode};
 use tidemark_engine::disk::{BLOCK_BYTES, Disk};
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::{Result, binary_struct};
 use tidemark_meta::LossCause;
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;

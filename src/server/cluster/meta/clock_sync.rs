@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
 use super::ceiling::Ceiling;

@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::{NodeId, binary};
+use tidemark_engine::data::{NodeId, binary};
 
 use crate::cluster::{Nodes, RpcError, RpcMethod};
 

@@ -3,7 +3,7 @@
 //! Every process of a cluster sends a [`JoinRequest`] to its peers until it is registered. The response is
 //! the peer's node ID and a [`JoinResponse`].
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::{binary_enum, binary_struct};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command, MemberInfo, MetaError, NodeInfo, Registration};

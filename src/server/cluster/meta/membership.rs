@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, NodeInfo};
 use tidemark_runtime::Priority;

@@ -6,8 +6,8 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary;
 use tidemark_meta::{
     ClusterMeta, Command, MemberInfo, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport, Registration,
 };

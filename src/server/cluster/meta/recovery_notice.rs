@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary;
+use tidemark_engine::data::binary;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::codec::{decode_meta, encode_meta};
 

@@ -18,7 +18,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::apply::owners::needs_owners;
 use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL};
 

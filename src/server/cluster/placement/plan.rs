@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::task::YieldBudget;
 use tidemark_meta::{ClusterMeta, OwnerChange, OwnerState, ShardGroupInfo, ShardInfo, ShardOwner};
 

@@ -1,6 +1,6 @@
 //! The changes that a shard needs even while rebalancing is paused. Each rule returns the new owners.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
 use tidemark_meta::ShardOwner;
 

@@ -1,7 +1,7 @@
 //! Decides when to plan. A pass examines every shard, so most changes of the metadata must not cause one.
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, RetentionPolicyId};
+use tidemark_engine::data::{NodeId, RetentionPolicyId};
 use tidemark_meta::{ClusterMeta, Topology};
 
 use crate::cores::ClusterProgress;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{OwnerChange, OwnerState};
 use tidemark_runtime::Priority;
 

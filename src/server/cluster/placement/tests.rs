@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use futures_lite::future::block_on;
 use proptest::prelude::*;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command, LossCause, OwnerState, RetentionPolicyChange, ShardInfo};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::ClusterMeta;
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::stats::ShardLoad;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::ShardGroupInfo;

@@ -14,9 +14,9 @@
 
 use std::time::Duration;
 
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, binary_enum};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures_lite::future::yield_now;
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::ShardInfo;
 

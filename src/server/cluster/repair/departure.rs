@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{
     ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL, OwnerChange, OwnerState, ShardInfo,

@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerState};
 use tidemark_runtime::Priority;
 

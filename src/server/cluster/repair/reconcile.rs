@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::{or, yield_now};
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};

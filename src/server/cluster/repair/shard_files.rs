@@ -19,9 +19,9 @@
 use std::time::Duration;
 
 use tidemark_engine::binary_enum;
-use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::admin::{node_name, without_name};
 
 use super::confirmation;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_lite::future::{or, zip};
 use tidemark_engine::Error;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::data::binary::{decode_exact, decode_prefix};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::disk::BLOCK_BYTES;
-use tidemark_engine::model::binary::{decode_exact, decode_prefix};
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::{Transfer, upload_id};
 use tidemark_runtime::Runtime;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 
 use crate::cores::clock_history::ClockHistory;
@@ -118,7 +118,7 @@ impl MemberClocks {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::binary::{decode_exact, encode};
+    use tidemark_engine::data::binary::{decode_exact, encode};
 
     use super::*;
 

@@ -16,12 +16,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{FieldType, NodeId, ShardGroupId, ShardRef, TimeRange};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, PendingDelete, ShardGroupInfo};
+use tidemark_model::{FieldType, TimeRange};
 use tidemark_runtime::Priority;
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};

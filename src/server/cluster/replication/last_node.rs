@@ -6,8 +6,8 @@
 //! versions, from when the node first has a peer until all three are gone.
 
 use tidemark_engine::Result;
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
 use super::status::{StatusRequest, local_status};

@@ -27,9 +27,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::binary_enum;
+use tidemark_engine::data::binary::{self, BinaryCodec, Malformed, take_byte};
+use tidemark_engine::data::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
-use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::GroupIndex;
@@ -290,7 +290,7 @@ impl ReplicaService {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidemark_engine::model::FieldType;
+    use tidemark_model::FieldType;
 
     use super::*;
 

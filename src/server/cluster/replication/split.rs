@@ -16,9 +16,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::batch::{RowRef, value_length};
-use tidemark_engine::model::coverage::Span;
-use tidemark_engine::model::{Batch, BatchBuilder, FieldType};
+use tidemark_engine::data::batch::RowRef;
+use tidemark_engine::data::coverage::Span;
+use tidemark_engine::data::{Batch, BatchBuilder};
+use tidemark_model::FieldType;
+use tidemark_model::point::value_length;
 
 /// A replica's response for one batch.
 pub(crate) trait Response {
@@ -165,7 +167,7 @@ mod tests {
     use std::cell::RefCell;
 
     use futures_lite::future::block_on;
-    use tidemark_engine::model::SeriesKey;
+    use tidemark_model::SeriesKey;
 
     use super::super::remote_write::ReplicaWriteResult;
     use super::*;

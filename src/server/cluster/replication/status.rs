@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode};
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, decode_prefix, encode};
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 
 use super::clocks::ClockReading;

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{Command, ShardGroupInfo};
 

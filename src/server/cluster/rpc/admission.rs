@@ -4,7 +4,7 @@
 //! that it advertises. The member therefore connects to that address, as every peer will.
 
 use futures_lite::future::zip;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::TrafficClass;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_runtime::SharedAtomics;
 

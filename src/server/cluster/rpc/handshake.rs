@@ -6,7 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::{Handshake, HandshakeInfo, HandshakeOutcome, RequestLimits, TrafficClass};
 use tidemark_net::rpc::client::{Client, Request};

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::TrafficClass;

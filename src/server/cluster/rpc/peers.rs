@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, NodeInfo};
 use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};

@@ -10,7 +10,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_net::Error;
 use tidemark_net::budget::{Budget, Charge, Usage};
 use tidemark_net::mux::handshake::HandshakeError;

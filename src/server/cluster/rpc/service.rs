@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_runtime::LocalFuture;
 
 use super::error::RpcError;

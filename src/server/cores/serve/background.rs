@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tidemark_engine::Error;
+use tidemark_engine::data::ShardId;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Corruption;
-use tidemark_engine::model::ShardId;
 use tidemark_engine::store::{FileCleanupProblem, Step, Store};
 use tidemark_runtime::Runtime;
 

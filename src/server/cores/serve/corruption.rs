@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::Result;
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::LossCause;

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::LocalMutex;
 use tidemark_engine::{Error, Result};

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::task::{YieldBudget, join_all};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::ClusterMeta;

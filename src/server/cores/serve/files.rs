@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::data::coverage::Span;
+use tidemark_engine::data::replica_state::ReplicaState;
+use tidemark_engine::data::{ShardRef, Version, binary};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
-use tidemark_engine::model::coverage::Span;
-use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{ShardRef, Version, binary};
 use tidemark_engine::store::{FileOrigin, Transfer};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tidemark_engine::data::{NodeId, ShardRef, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::{FileOrigin, ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{OwnerState, PendingDelete, ShardInfo};

@@ -25,8 +25,8 @@ mod stall;
 use std::rc::Rc;
 
 use tidemark_engine::Error;
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_meta::MetaUpdate;
 use tidemark_net::socket::system::AcceptedConnection;

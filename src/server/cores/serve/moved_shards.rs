@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use tidemark_engine::data::binary::encode;
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};

@@ -1,7 +1,7 @@
 //! Lets the continuous query code see the rows that a core stores, whether they come from a write, a hint or
 //! a repair. A row may be shown more than once.
 
-use tidemark_engine::model::{Batch, Version};
+use tidemark_engine::data::{Batch, Version};
 
 /// Observes one write to one shard group. The store consumes the rows, so they are passed in beforehand.
 pub trait WriteObserver {

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 
 use futures_lite::future::poll_once;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 
 /// The shards of each such read on one core.
 #[derive(Default)]
@@ -34,7 +34,7 @@ impl OpeningReads {
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
-    use tidemark_engine::model::{ShardGroupId, ShardId};
+    use tidemark_engine::data::{ShardGroupId, ShardId};
 
     use super::*;
 

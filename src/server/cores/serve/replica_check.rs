@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tidemark_engine::data::binary::encode;
+use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{ShardId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_engine::task::LocalMutex;
 use tidemark_engine::{Error, Result};

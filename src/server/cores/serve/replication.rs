@@ -4,9 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use tidemark_engine::data::replica_state::WatermarkAdvance;
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use super::Server;

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 
 use super::services::NodeServices;

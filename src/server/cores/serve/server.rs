@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::account::{Account, Charge};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};

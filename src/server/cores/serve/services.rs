@@ -1,7 +1,7 @@
 //! The interface through which a core serves requests that belong to higher layers.
 
 use tidemark_engine::Result;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;

@@ -1,9 +1,9 @@
 //! Converts a `prometheus.WriteRequest` to batches of points, without decoding it as a whole.
 
 use prost::Message;
-use tidemark_engine::model::Value;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Points;
+use tidemark_model::Value;
 
 use super::message::{Sample, decode_error, malformed, take_field};
 use crate::error::ApiError;

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use serde::Deserialize;
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::Privilege;
+use tidemark_model::TimeRange;
 use tidemark_net::http1::RequestBody;
 
 use super::predicate::Predicate;

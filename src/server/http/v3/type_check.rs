@@ -5,12 +5,12 @@
 
 use hashbrown::{HashMap, HashSet};
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::{FieldType, TimeRange};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::store::DropReason;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::{Parser, Point, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, shard_group};
+use tidemark_model::{FieldType, TimeRange};
 use tidemark_net::pool::Reservation;
 use tidemark_query::{DataSource, PolicyName};
 

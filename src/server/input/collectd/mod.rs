@@ -20,8 +20,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::{TIME_MAX, Value};
 use tidemark_line_protocol::Points;
+use tidemark_model::{TIME_MAX, Value};
 use tidemark_net::budget::Usage;
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::system::UdpSocket;

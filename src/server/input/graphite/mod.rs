@@ -11,8 +11,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value};
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
+use tidemark_model::{TIME_MAX, TIME_MIN, Value};
 use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_net::socket::{BoxStream, Peer, Stream};

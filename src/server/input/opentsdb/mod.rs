@@ -14,8 +14,8 @@ use std::{fmt, io};
 
 use futures_lite::AsyncWriteExt;
 use http::{Method, Request, Response, StatusCode};
-use tidemark_engine::model::Value;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
+use tidemark_model::Value;
 use tidemark_net::http1::{Connections, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::peeked::PeekedStream;

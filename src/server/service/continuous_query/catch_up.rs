@@ -18,10 +18,10 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun, ExistingResults, RestoredQuery};
+use tidemark_model::TimeRange;
 use tidemark_query::check_continuous_query;
 use tidemark_query::window::{MAX_TIME, MIN_TIME};
 

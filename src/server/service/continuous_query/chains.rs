@@ -3,7 +3,7 @@
 //! While a restored query waits for its input, the queries that lead to it recompute their late points at
 //! once, so that a whole chain catches up without waiting for any schedule.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use super::{Job, Service, cycles};
 

@@ -20,8 +20,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{NodeId, Version};
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{NodeId, Version};
 use tidemark_engine::task::join::join_all;
 use tidemark_runtime::{Priority, Runtime};
 

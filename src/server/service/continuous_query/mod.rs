@@ -44,8 +44,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
+use tidemark_engine::data::{DatabaseId, NodeId};
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
+use tidemark_model::TimeRange;
 use tidemark_runtime::Priority;
 
 use crate::cores::service_problems::{RaisedProblem, ServiceProblem};

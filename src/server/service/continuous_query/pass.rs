@@ -3,7 +3,7 @@
 //! A window that fails, or that is read from a stale replica, waits for the next pass, so that it neither
 //! blocks older windows nor is retried in every round.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use crate::write::late_points::TimeRangeSet;
 

@@ -7,8 +7,8 @@
 //! query. Removals and the rows' versions are part of the cluster metadata, so the rule depends neither on
 //! how the row was delivered, nor on what its replica knew, nor on which node is the leader.
 
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::{CatchUp, ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
+use tidemark_model::TimeRange;
 
 use super::QueryKey;
 use super::pass::{Pass, Step};
@@ -298,7 +298,7 @@ fn affects(removal: &Removal, source: &QualifiedMeasurement) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{DatabaseId, NodeId};
+    use tidemark_engine::data::{DatabaseId, NodeId};
     use tidemark_meta::apply::apply;
     use tidemark_meta::{Command, ContinuousQueryInfo};
 

@@ -8,8 +8,8 @@
 //! A window is *released* from this rule if it had no result, or if a late point would recompute it. The
 //! [`Rewind`] is persisted, and lasts until the schedule is back where it was.
 
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Rewind};
+use tidemark_model::TimeRange;
 
 use super::limit_catch_up;
 use super::progress::Progress;

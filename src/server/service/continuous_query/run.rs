@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::TimeRange;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::ClusterMeta;
+use tidemark_model::TimeRange;
 use tidemark_query::error::QueryError;
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::{Cell, CollectingSink};

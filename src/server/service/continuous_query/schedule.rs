@@ -11,13 +11,13 @@
 use std::sync::Arc;
 
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, Fill, Measurement, MeasurementName, SelectStatement, Source, Statement,
 };
 use tidemark_influxql::duration::DAY;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{ClusterMeta, ContinuousQueryInfo};
+use tidemark_model::TimeRange;
 use tidemark_query::compile::compile;
 use tidemark_query::compile::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};

@@ -15,7 +15,7 @@
 //! Every run that starts in a pending range is repeated, in order, and changes no later window. The results
 //! thus do not depend on which runs failed, or on where the repetition was interrupted.
 
-use tidemark_engine::model::TimeRange;
+use tidemark_model::TimeRange;
 
 use super::pass::Step;
 use super::progress::Progress;
@@ -60,7 +60,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use tidemark_engine::model::DatabaseId;
+    use tidemark_engine::data::DatabaseId;
     use tidemark_meta::ContinuousQueryInfo;
 
     use super::*;

@@ -16,7 +16,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_engine::model::RetentionPolicyId;
+use tidemark_engine::data::RetentionPolicyId;
 use tidemark_influxql::redact_url;
 use tidemark_meta::{ClusterMeta, SubscriptionMode};
 use tidemark_net::socket::Connector;

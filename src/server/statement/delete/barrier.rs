@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 
 use crate::cluster::replication::status::{StatusRequest, local_status, peer_status};

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardRef, Version};
+use tidemark_engine::data::binary::{decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{

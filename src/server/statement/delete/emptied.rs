@@ -11,9 +11,10 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{RetentionPolicyId, TagFilter, TimeRange};
+use tidemark_engine::data::{RetentionPolicyId, TagFilter};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_meta::{ClusterMeta, DeleteTarget};
+use tidemark_model::TimeRange;
 use tidemark_query::DataSource;
 use tidemark_query::error::Result;
 use tidemark_query::source::PolicyName;

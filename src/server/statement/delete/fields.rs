@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{FieldSet, TimeRange};
+use tidemark_engine::data::FieldSet;
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_meta::{ContainerName, DeleteTarget, MetaError};
+use tidemark_model::TimeRange;
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;

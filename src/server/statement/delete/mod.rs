@@ -10,13 +10,14 @@ pub(crate) mod fields;
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{TagFilter, TimeRange};
+use tidemark_engine::data::TagFilter;
 use tidemark_influxql::ast::{
     BinaryOp, DataType, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
 };
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::admin::node_name;
 use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
+use tidemark_model::TimeRange;
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};

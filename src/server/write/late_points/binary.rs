@@ -3,8 +3,8 @@
 //! The policy ids of a poll follow all its other fields, where nodes below feature level 4 ignore them.
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::RetentionPolicyId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::data::RetentionPolicyId;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 
 use crate::cores::request::{LatePointRanges, LatePointsPoll, LatePointsReport, LatePointsWatch};
 
@@ -48,7 +48,7 @@ impl BinaryCodec for LatePointsPoll {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::binary::{decode_exact, encode};
+    use tidemark_engine::data::binary::{decode_exact, encode};
 
     use super::*;
     use crate::write::late_points::tests::watch;

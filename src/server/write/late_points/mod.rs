@@ -23,9 +23,10 @@ mod binary;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{Batch, RetentionPolicyId, ShardGroupId, TimeRange, Version};
+use tidemark_engine::data::{Batch, RetentionPolicyId, ShardGroupId, Version};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
+use tidemark_model::TimeRange;
 
 use super::versioned_ranges::VersionedRanges;
 use crate::cores::Cores;

@@ -7,13 +7,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypeConflict};
-use tidemark_engine::model::{FieldType, NodeId};
 use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::{
     Limits, Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step, quoted,
 };
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
+use tidemark_model::FieldType;
 
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types::call_peer;

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_lite::future::{or, poll_once};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 use crate::cores::LaggingReplicas;
 use crate::cores::lagging::LagGuard;

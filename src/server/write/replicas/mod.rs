@@ -45,8 +45,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::Runtime;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, Version};
+use tidemark_engine::data::{NodeId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_runtime::Priority;

@@ -1,11 +1,11 @@
 //! Links each batch to the previous one that this core sent to the same shard, which keeps the coverage of
-//! the shard's replicas small. See [`coverage`](tidemark_engine::model::coverage).
+//! the shard's replicas small. See [`coverage`](tidemark_engine::data::coverage).
 
 use std::cell::RefCell;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::coverage::{Span, Stream};
-use tidemark_engine::model::{ShardId, Version};
+use tidemark_engine::data::coverage::{Span, Stream};
+use tidemark_engine::data::{ShardId, Version};
 
 /// Beyond this number of shards, all links are forgotten. That only costs each replica another span.
 const SHARDS_MAX: usize = 1 << 16;

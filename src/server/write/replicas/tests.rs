@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::Error;
+use tidemark_engine::data::Batch;
+use tidemark_engine::data::binary::{self, BinaryCodec};
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::binary::{self, BinaryCodec};
-use tidemark_engine::model::{Batch, FieldType};
 use tidemark_engine::wal::Entry;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{
     Command, DatabaseInfo, NodeInfo, OwnerState, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
 };
+use tidemark_model::FieldType;
 use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 

@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures_lite::future::or;
+use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_meta::admin::without_name;
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 
-use tidemark_engine::model::{TimeRange, Value};
 use tidemark_line_protocol::format::{put_field_key, put_value};
+use tidemark_model::{TimeRange, Value};
 use xxhash_rust::xxh3::xxh3_64_with_seed as hash;
 
 use super::Mode;

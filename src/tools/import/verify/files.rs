@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
-use tidemark_engine::model::{Column, TimeRange, series_key};
+use tidemark_engine::data::Column;
 use tidemark_influxql::ast::{self, MeasurementName, Statement};
 use tidemark_influxql::parse_statement;
 use tidemark_line_protocol::KeyReader;
+use tidemark_model::{TimeRange, series_key};
 
 use super::Mode;
 use super::compare::{Collector, Comparison, Part, Point, Side, Values, span};

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::Value;
-use tidemark_engine::model::series_key::SeriesKey;
 use tidemark_influxql::quote_ident;
+use tidemark_model::{SeriesKey, Value};
 use tidemark_shell::connection::Node;
 
 use super::compare::{Collector, Part, Point, Side};

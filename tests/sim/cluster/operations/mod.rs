@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use futures_lite::future::zip;
 use tidemark::node::cluster_commands::ClusterCommands;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::ClusterMeta;
 
 use super::audit::wanted_replicas;

@@ -5,8 +5,8 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::NodeId;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::store::recover::RecoveryPlan;
 

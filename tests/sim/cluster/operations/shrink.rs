@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::admin::DecommissionStage;
 use tidemark_meta::{ClusterMeta, LossCause, OwnerState};
 

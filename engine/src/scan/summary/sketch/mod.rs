@@ -27,13 +27,13 @@ use std::ops::Range;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tidemark_model::varint::{put_varint, take_varint};
 use xxhash_rust::xxh64::xxh64;
 
 pub(super) use self::slots::SketchSlots;
-use crate::model::binary::{BinaryCodec, Malformed};
-use crate::model::column_binary::{put_numbers, take_numbers};
-use crate::model::varint::{put_varint, take_varint};
-use crate::model::{Column, ColumnData};
+use crate::data::binary::{BinaryCodec, Malformed};
+use crate::data::column_binary::{put_numbers, take_numbers};
+use crate::data::{Column, ColumnData};
 
 const PREFIX: &str = "HLL_";
 const VERSION: u8 = 2;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::Sketch;
-use crate::model::{Column, kernel};
+use crate::data::{Column, kernel};
 use crate::scan::summary::Summary;
 use crate::task::YieldBudget;
 

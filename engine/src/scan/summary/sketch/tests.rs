@@ -5,8 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{RANK_MAX, REGISTERS, Sketch};
-use crate::model::binary::{decode_exact, encode};
-use crate::model::{Column, ColumnData, StringColumn};
+use crate::data::binary::{decode_exact, encode};
+use crate::data::{Column, ColumnData, StringColumn};
 use crate::scan::summary::Summary;
 
 /// Returns the input of InfluxDB's test: 3,000 results of Go's `rand.New(rand.NewSource(42)).Uint64()`. The

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_meta::ClusterMeta;
 
 use crate::cluster::{Nodes, RpcMethod};

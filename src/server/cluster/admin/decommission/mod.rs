@@ -10,7 +10,7 @@ pub(crate) mod leader;
 pub(crate) mod progress;
 pub(super) mod space;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, Command, MetaError, NodeInfo};
 
 use super::overview::Overview;

@@ -1,6 +1,6 @@
 //! Describes the stage of a decommission, and what it is waiting for.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::admin::{Decommission, DecommissionStage as Stage};
 use tidemark_meta::{ClusterMeta, LossCause};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::OPERATIONS_LEVEL;
 
 use crate::cluster::Nodes;

@@ -5,7 +5,7 @@
 //! start of the first to the end of the second, and every watermark had passed everything that the first
 //! check saw before the second began. Each replica then had the same writes and deletes in the range.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::store::{DIGEST_RANGES, Digest, RangeDigest};
 
 use crate::cores::RepairRequest;

@@ -15,8 +15,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark_engine::model::binary::decode_prefix;
-use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_engine::data::binary::decode_prefix;
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::ClusterMeta;

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 
-use tidemark_engine::model::{ShardId, ShardRef};
+use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::task::{YieldBudget, join_all};
 use tidemark_meta::repair_report::{RepairReport, UnverifiedShard};
 use tidemark_meta::{ClusterMeta, MetaError, OPERATIONS_LEVEL, ShardGroupInfo};

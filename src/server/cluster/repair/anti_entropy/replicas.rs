@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{BinaryCodec, decode_prefix, encode};
-use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_engine::data::binary::{BinaryCodec, decode_prefix, encode};
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::store::VerifyCursor;
 use tidemark_meta::ShardInfo;
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::model::{ShardId, ShardRef};
+use tidemark_engine::data::{ShardId, ShardRef};
 
 use super::compare::{History, Outcome};
 use crate::cluster::replication::tracker::ReplicaActivity;
@@ -145,7 +145,7 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::ShardGroupId;
+    use tidemark_engine::data::ShardGroupId;
 
     use super::*;
 

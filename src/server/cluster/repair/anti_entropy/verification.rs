@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, LossCause, LossReport, ShardInfo};

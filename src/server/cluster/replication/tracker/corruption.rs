@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::replica_state::ReplicaState;
 
 use super::owners::Owner;
 use super::replica::Repair;

@@ -1,8 +1,8 @@
 //! Compares a replica with the deletes that the metadata lists. This shows a rollback even if no other owner
 //! is reachable.
 
-use tidemark_engine::model::Version;
-use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::data::Version;
+use tidemark_engine::data::replica_state::ReplicaState;
 
 use super::replica::Step;
 

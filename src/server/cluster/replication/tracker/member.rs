@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::ShardId;
-use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::data::ShardId;
+use tidemark_engine::data::replica_state::ReplicaState;
 
 use crate::cluster::replication::status::{Cursor, ReplicationStatus, STATUS_TIMEOUT};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::data::ShardRef;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, Removal, ShardGroupInfo};
 
 use super::Tracker;

@@ -22,8 +22,8 @@ mod unshared;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
-use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::data::replica_state::{ReplicaState, WatermarkAdvance};
+use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
 use super::clocks::MemberClocks;

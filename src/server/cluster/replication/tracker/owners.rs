@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::data::NodeId;
+use tidemark_engine::data::replica_state::ReplicaState;
 
 use super::member::Member;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
-use tidemark_engine::model::{NodeId, ShardRef, Version};
+use tidemark_engine::data::replica_state::{ReplicaState, WatermarkAdvance};
+use tidemark_engine::data::{NodeId, ShardRef, Version};
 use tidemark_meta::{OwnerState, ShardInfo};
 
 use super::corruption::Corruption;

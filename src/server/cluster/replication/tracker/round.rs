@@ -4,8 +4,8 @@
 //!    their coverage has every batch below the lowest fence that will ever be stored.
 //! 2. Wait until every owner contains that union. No batch below the fence can then arrive or be needed.
 
-use tidemark_engine::model::coverage::Coverage;
-use tidemark_engine::model::replica_state::WatermarkAdvance;
+use tidemark_engine::data::coverage::Coverage;
+use tidemark_engine::data::replica_state::WatermarkAdvance;
 
 use super::owners::Owner;
 

@@ -3,10 +3,10 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::TimeRange;
-use tidemark_engine::model::coverage::{Span, Stream};
+use tidemark_engine::data::coverage::{Span, Stream};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{Command, DeleteTarget, RetentionPolicySpec, ShardInfo};
+use tidemark_model::TimeRange;
 
 use super::super::status::Cursor;
 use super::*;

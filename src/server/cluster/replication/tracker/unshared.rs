@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::data::replica_state::ReplicaState;
 
 use super::owners::Owner;
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, MemberInfo, NodeInfo};
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::{Faults, Network};

@@ -8,7 +8,7 @@
 //!
 //! docs/internals/startup.md has the same table.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::data::NodeId;
 
 /// The state of the meta directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

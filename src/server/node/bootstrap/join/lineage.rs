@@ -6,9 +6,9 @@
 //! 3. Mark the WAL with it. The previous mark must be in the list.
 //! 4. Remove all others from the list.
 
+use tidemark_engine::data::binary;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::model::binary;
 use tidemark_engine::{Result, binary_struct};
 
 /// Holds a journal with one record. Does not exist if the node has never had peers.

@@ -18,8 +18,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::NodeId;
 use tidemark_meta::store::recover::is_marked_removed;
 use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,

@@ -6,8 +6,8 @@
 //! 3. Label the WAL with the identity's token. WALs of earlier releases have no label until they are opened.
 
 use tidemark_engine::Result;
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::{DirEntry, Disk};
-use tidemark_engine::model::NodeId;
 use tidemark_meta::{MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, binary};
 use tidemark_meta::{LossCause, MetaStore, Registration};
 use tidemark_runtime::{Priority, Runtime};
 

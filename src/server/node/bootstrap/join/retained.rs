@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_engine::data::binary::{self, Malformed};
+use tidemark_engine::data::{ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::model::binary::{self, Malformed};
-use tidemark_engine::model::{ShardGroupId, ShardId};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::store::offline;

@@ -8,10 +8,10 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use tidemark_model::{FieldType, TimeRange};
+
 use super::column::{Bitmap, Column, ColumnData, StringColumn};
-use super::field::FieldType;
 use super::row_order::indices_sorted_by_time;
-use super::time::TimeRange;
 
 /// Name and type of a field. Together they identify a column.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -482,8 +482,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use tidemark_model::Value;
 
-    use super::super::field::Value;
     use super::*;
 
     const TYPES: [FieldType; 5] =

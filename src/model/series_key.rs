@@ -33,7 +33,7 @@ pub fn tags(key: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> 
 }
 
 /// Like [`tags`], for a key whose measurement is known to end at offset `at`.
-pub(crate) fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+pub fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     let tags = TagsEscaped::new(key, at);
     let has_no_escapes = tags.has_no_escapes;
     let unescaped = move |bytes| if has_no_escapes { Cow::Borrowed(bytes) } else { unescape_tag(bytes) };
@@ -46,7 +46,7 @@ pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
 }
 
 /// Iterates over the tag names and values of a canonical key without unescaping them.
-pub(crate) struct TagsEscaped<'a> {
+pub struct TagsEscaped<'a> {
     rest: &'a [u8],
     /// Whether the tags contain no backslash.
     has_no_escapes: bool,
@@ -127,7 +127,7 @@ fn unescape<'a>(bytes: &'a [u8], special: &[u8]) -> Cow<'a, [u8]> {
 }
 
 /// Unescapes a measurement name.
-pub(crate) fn unescape_measurement(bytes: &[u8]) -> Cow<'_, [u8]> {
+pub fn unescape_measurement(bytes: &[u8]) -> Cow<'_, [u8]> {
     unescape(bytes, b", ")
 }
 
@@ -151,7 +151,7 @@ pub fn escape_measurement_into(out: &mut Vec<u8>, name: &[u8]) {
 }
 
 /// Returns `name` as it appears in a series key.
-pub(crate) fn escape_measurement(name: &[u8]) -> Vec<u8> {
+pub fn escape_measurement(name: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::new();
     escape_measurement_into(&mut escaped, name);
     escaped

@@ -1,6 +1,6 @@
-//! Timestamps (nanoseconds since the Unix epoch), half-open time ranges and `GROUP BY` windows.
+//! Timestamps (nanoseconds since the Unix epoch) and half-open time ranges.
 
-use tidemark_calendar::months::MonthWindows;
+use std::ops::Range;
 
 /// The minimum valid timestamp of a point.
 pub const TIME_MIN: i64 = i64::MIN + 2;
@@ -41,28 +41,15 @@ impl TimeRange {
     pub fn intersect(&self, other: &Self) -> Self {
         Self { start: self.start.max(other.start), end: self.end.min(other.end) }
     }
-}
 
-/// The windows of `GROUP BY time()`.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Window {
-    /// Windows start at `offset + k * every`. Both are in nanoseconds, and `every` is positive.
-    Fixed {
-        every: i64,
-        offset: i64,
-    },
-    Months(MonthWindows),
-}
-
-impl Window {
-    /// Returns the start of the window that contains `timestamp`, saturating at `i64::MIN`.
-    #[cfg(test)]
-    pub(crate) fn start_of(&self, timestamp: i64) -> i64 {
-        let (every, offset) = match *self {
-            Self::Fixed { every, offset } => (i128::from(every), i128::from(offset)),
-            Self::Months(months) => return months.bounds(timestamp).0,
+    /// Returns the positions of the ascending `times` that are in this range.
+    #[inline]
+    pub fn rows_of(self, times: &[i64]) -> Range<usize> {
+        let rows_before = |bound: i64| match times {
+            [first, ..] if bound <= *first => 0,
+            [.., last] if bound > *last => times.len(),
+            _ => times.partition_point(|time| *time < bound),
         };
-        let start = (i128::from(timestamp) - offset).div_euclid(every) * every + offset;
-        start.max(i64::MIN as i128) as i64
+        rows_before(self.start)..rows_before(self.end.max(self.start))
     }
 }

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use super::batch::{Batch, BatchBuilder, value_length};
+use tidemark_model::FieldType;
+use tidemark_model::point::value_length;
+
+use super::batch::{Batch, BatchBuilder};
 use super::binary::{BinaryCodec, Malformed};
-use super::field::FieldType;
 
 /// A set of field names. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]

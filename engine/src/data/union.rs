@@ -5,8 +5,9 @@
 
 use std::collections::HashSet;
 
+use tidemark_model::TimeRange;
+
 use super::rows::Rows;
-use super::time::TimeRange;
 use crate::limits::rows_max;
 
 /// Splits sorted `sources` into consecutive time ranges. Returns, for each range, the sources' rows within

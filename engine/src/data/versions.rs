@@ -18,10 +18,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use tidemark_model::{FieldType, TimeRange};
+
 use super::column::{Bitmap, Column, ColumnData};
-use super::field::FieldType;
 use super::rows::{Field, Rows};
-use super::time::TimeRange;
 
 /// The `(HLC timestamp, node ID)` of a batch or delete. The higher version wins.
 pub type Version = (u64, u64);
@@ -363,8 +363,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use tidemark_model::Value;
 
-    use super::super::field::Value;
     use super::*;
 
     /// A write: timestamp, version (0 for none) and a subset of three fields.

@@ -7,18 +7,17 @@
 //! must be read sequentially.
 
 mod builder;
-mod values;
+
+use tidemark_model::FieldType;
+use tidemark_model::point::value_length;
+use tidemark_model::varint::{take_varint, take_varints, unzigzag};
 
 use super::coverage::{Span, Stream};
-use super::field::FieldType;
-use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
 use crate::limits::KEY_BYTES_MAX;
 
 pub use builder::BatchBuilder;
 pub(crate) use builder::shared_prefix;
-pub(crate) use values::copy_values;
-pub use values::{put_value, take_value, value_length};
 
 /// Size of the header in bytes.
 pub(crate) const HEADER_BYTES: usize = 48;

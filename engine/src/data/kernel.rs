@@ -16,9 +16,10 @@
 
 use std::ops::Range;
 
+use tidemark_model::cpu::InstructionSet;
+use tidemark_model::dispatch;
+
 use super::column::Bitmap;
-use crate::cpu::InstructionSet;
-use crate::dispatch;
 
 /// Values per iteration of the vectorized kernels. Four AVX2 registers of 64-bit values are enough to hide
 /// instruction latency.
@@ -449,7 +450,7 @@ mod tests {
             offset in prop::sample::select(&[0, 8 - (1 << 61), -1 << 61, 1 << 61][..]),
         ) {
             let values: Vec<i64> = values.iter().map(|value| (value >> shift).wrapping_add(offset)).collect();
-            let cpu = crate::cpu::Baseline;
+            let cpu = tidemark_model::cpu::Baseline;
             prop_assert_eq!(best_value(cpu, &values, &|a, b| a > b), values.iter().copied().max());
             prop_assert_eq!(best_value(cpu, &values, &|a, b| a < b), values.iter().copied().min());
         }

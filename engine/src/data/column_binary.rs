@@ -11,8 +11,10 @@
 //! Decoding validates that the data has one element per row, that string offsets are in bounds, and that no
 //! bit is set past the last row.
 
+use tidemark_model::{FieldType, Value};
+
 use super::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
-use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
+use super::{Bitmap, Column, ColumnData, StringColumn};
 
 /// A number with a fixed-width encoding.
 pub(crate) trait Number<const BYTES: usize>: Copy {

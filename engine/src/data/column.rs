@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::field::{FieldType, Value};
+use tidemark_model::{FieldType, Value};
 
 /// One bit per row, least significant first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -22,14 +22,14 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 
 /// Appends the length of `bytes` as a varint, then the bytes.
 #[inline]
-pub(crate) fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+pub fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Reads what [`put_prefixed`] wrote, and advances `bytes` past it.
 #[inline]
-pub(crate) fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
     bytes.split_off(..length)
 }
@@ -44,7 +44,7 @@ fn varint_length(value: u64) -> usize {
 
 /// Returns the total encoded length of several varints.
 #[inline(always)]
-pub(crate) fn varints_length<const N: usize>(values: [u64; N]) -> usize {
+pub fn varints_length<const N: usize>(values: [u64; N]) -> usize {
     if are_small(&values) { N } else { values.iter().map(|&value| varint_length(value)).sum() }
 }
 
@@ -72,7 +72,7 @@ fn write_varint(out: &mut [u8], offset: &mut usize, mut value: u64) {
 
 /// Calls [`write_varint`] for each value, with a fast path for one-byte values.
 #[inline(always)]
-pub(crate) fn write_varints<const N: usize>(out: &mut [u8], offset: &mut usize, values: [u64; N]) {
+pub fn write_varints<const N: usize>(out: &mut [u8], offset: &mut usize, values: [u64; N]) {
     if are_small(&values) {
         let out = out[*offset..].first_chunk_mut::<N>().expect("BUG: buffer is too small for the varints");
         for (byte, value) in out.iter_mut().zip(values) {
@@ -103,7 +103,7 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Decodes `N` varints and advances `bytes`. Returns `None` if one is invalid, in which case the preceding
 /// ones have been consumed.
 #[inline(always)]
-pub(crate) fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
+pub fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut values = [0; N];
     if let Some((small, rest)) = bytes.split_first_chunk::<N>() {
         for (value, byte) in values.iter_mut().zip(small) {

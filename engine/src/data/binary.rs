@@ -9,9 +9,10 @@
 
 use std::sync::Arc;
 
+use tidemark_model::TimeRange;
+use tidemark_model::varint::{put_varint, take_varint, unzigzag, zigzag};
+
 use super::id::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
-use super::time::TimeRange;
-use super::varint::{put_varint, take_varint, unzigzag, zigzag};
 
 /// A decoding error. The string describes the problem and can be printed on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -198,13 +199,13 @@ macro_rules! binary_id {
 #[macro_export]
 macro_rules! binary_struct {
     ($type:ty { $($field:ident),* $(,)? }) => {
-        impl $crate::model::binary::BinaryCodec for $type {
+        impl $crate::data::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
-                $($crate::model::binary::BinaryCodec::put(&self.$field, out);)*
+                $($crate::data::binary::BinaryCodec::put(&self.$field, out);)*
             }
 
-            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
-                $(let $field = $crate::model::binary::BinaryCodec::take(bytes)?;)*
+            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::data::binary::Malformed> {
+                $(let $field = $crate::data::binary::BinaryCodec::take(bytes)?;)*
                 Ok(Self { $($field),* })
             }
         }
@@ -221,25 +222,25 @@ macro_rules! binary_enum {
     ($type:ident, $unknown:expr, {
         $($number:literal => $variant:ident $(($($value:ident),*))? $({ $($field:ident),* })?),* $(,)?
     }) => {
-        impl $crate::model::binary::BinaryCodec for $type {
+        impl $crate::data::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Self::$variant $(($($value),*))? $({ $($field),* })? => {
                         out.push($number);
-                        $($($crate::model::binary::BinaryCodec::put($value, out);)*)?
-                        $($($crate::model::binary::BinaryCodec::put($field, out);)*)?
+                        $($($crate::data::binary::BinaryCodec::put($value, out);)*)?
+                        $($($crate::data::binary::BinaryCodec::put($field, out);)*)?
                     })*
                 }
             }
 
-            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
-                match $crate::model::binary::take_byte(bytes)? {
+            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::data::binary::Malformed> {
+                match $crate::data::binary::take_byte(bytes)? {
                     $($number => {
-                        $($(let $value = $crate::model::binary::BinaryCodec::take(bytes)?;)*)?
-                        $($(let $field = $crate::model::binary::BinaryCodec::take(bytes)?;)*)?
+                        $($(let $value = $crate::data::binary::BinaryCodec::take(bytes)?;)*)?
+                        $($(let $field = $crate::data::binary::BinaryCodec::take(bytes)?;)*)?
                         Ok(Self::$variant $(($($value),*))? $({ $($field),* })?)
                     })*
-                    _ => Err($crate::model::binary::Malformed($unknown)),
+                    _ => Err($crate::data::binary::Malformed($unknown)),
                 }
             }
         }

@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 
 use memchr::memchr;
-
-use super::series_key::{escape_tag_into, tags};
+use tidemark_model::series_key::{escape_tag_into, tags};
 
 const WORD_BYTES: usize = size_of::<u128>();
 
@@ -129,8 +128,9 @@ fn next_comma(key: &[u8], mut at: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_model::SeriesKey;
+
     use super::*;
-    use crate::model::SeriesKey;
 
     #[test]
     fn values_follow_the_order_of_the_requested_names() {

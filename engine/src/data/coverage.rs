@@ -12,8 +12,10 @@
 //!
 //! A span does not record where the batches inside it lie. Only its end is known to be a batch.
 
+use tidemark_model::series_key;
+
+use super::Version;
 use super::binary::{BinaryCodec, Malformed};
-use super::{Version, series_key};
 use crate::binary_struct;
 
 /// Identifies a sequence of batches.
@@ -193,7 +195,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::binary::{decode_exact, encode};
+    use crate::data::binary::{decode_exact, encode};
 
     fn span() -> impl Strategy<Value = Span> {
         (0u64..3, 0u64..30, 1u64..6).prop_map(|(issuer, start, length)| Span {

@@ -1,11 +1,11 @@
 //! Builds a batch point by point. A *row layout* is a measurement plus the ordered list of fields that a row
 //! has.
 
-use super::values::copy_values;
+use tidemark_model::point::copy_values;
+use tidemark_model::varint::{put_varint, write_varints, zigzag};
+use tidemark_model::{FieldType, series_key};
+
 use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span};
-use crate::model::field::FieldType;
-use crate::model::series_key;
-use crate::model::varint::{put_varint, write_varints, zigzag};
 
 /// Maximum size of a row header, which consists of four varints.
 const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;

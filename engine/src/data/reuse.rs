@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use super::{Column, ColumnData, FieldType, StringColumn, TimeRange};
+use tidemark_model::FieldType;
+
+use super::{Column, ColumnData, StringColumn};
 
 /// Removes the values outside `rows`.
 #[inline]
@@ -11,19 +13,6 @@ pub(crate) fn keep_range<T: Copy>(values: &mut Vec<T>, rows: Range<usize>) {
         values.copy_within(rows.clone(), 0);
     }
     values.truncate(rows.len());
-}
-
-impl TimeRange {
-    /// Returns the positions of the ascending `times` that are in this range.
-    #[inline]
-    pub(crate) fn rows_of(self, times: &[i64]) -> Range<usize> {
-        let rows_before = |bound: i64| match times {
-            [first, ..] if bound <= *first => 0,
-            [.., last] if bound > *last => times.len(),
-            _ => times.partition_point(|time| *time < bound),
-        };
-        rows_before(self.start)..rows_before(self.end.max(self.start))
-    }
 }
 
 impl StringColumn {

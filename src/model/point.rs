@@ -1,8 +1,8 @@
-//! Encoding of a row's values. They are concatenated without type tags, because the row layout gives the
+//! Encoding of a point's values, in parsers and in batches. They are concatenated without type tags, because the row layout gives the
 //! types. A *row layout* is a measurement plus the ordered list of fields that a row has.
 
-use crate::model::field::{FieldType, Value};
-use crate::model::varint::{put_prefixed, put_varint, take_prefixed, take_varint, unzigzag, zigzag};
+use crate::value::{FieldType, Value};
+use crate::varint::{put_prefixed, put_varint, take_prefixed, take_varint, unzigzag, zigzag};
 
 /// Appends one value in the row encoding.
 pub fn put_value(out: &mut Vec<u8>, value: &Value) {
@@ -32,7 +32,7 @@ pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
 
 /// Copies a row's values, avoiding a `memcpy` call in the common case of a single eight-byte value.
 #[inline]
-pub(crate) fn copy_values(to: &mut [u8], values: &[u8]) {
+pub fn copy_values(to: &mut [u8], values: &[u8]) {
     match (to.first_chunk_mut::<8>(), values.first_chunk::<8>()) {
         (Some(to), Some(number)) if values.len() == 8 => *to = *number,
         _ => to.copy_from_slice(values),

@@ -1,9 +1,10 @@
 //! Tests that batches round-trip and that malformed input never causes a panic.
 
 use proptest::prelude::*;
+use tidemark_model::point::{put_value, take_value};
+use tidemark_model::{Value, series_key};
 
 use super::*;
-use crate::model::{Value, series_key};
 
 fn sample() -> Batch {
     let mut builder = BatchBuilder::new();
