@@ -145,7 +145,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
             end: START + week,
             deleted_at: None,
             type_authority: Default::default(),
-            last_delete: (0, 0),
+            last_delete: Version::default(),
             shards: (0..2)
                 .map(|shard| ShardInfo { id: ShardId(shard), epoch: 0, owners: Vec::new() })
                 .collect(),

@@ -56,7 +56,7 @@ async fn write_tsm_file(disk: &SimDisk) -> TsmReader<SimDisk> {
         let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
         writer.write_rows(&times, &columns).await.expect("failed to write rows");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the TSM file");
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await.expect("failed to finish the TSM file");
     TsmReader::open(disk, PATH, BlockCache::new(64 << 20)).await.expect("failed to open the TSM file")
 }
 

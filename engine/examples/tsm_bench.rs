@@ -7,7 +7,7 @@ use std::hint::black_box;
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::{CompressionTier, FloatHint, Values, boolean, float, integer, timestamp};
-use tidemark_engine::data::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
@@ -228,8 +228,11 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, tier: CompressionTier) {
             writer.write_rows(&times, &batch).await.expect("write failed");
         }
         let writer_memory_bytes = writer.memory_bytes();
-        let meta =
-            writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");
+        let meta = writer
+            .finish(Version::default(), Version::default())
+            .await
+            .expect("failed to finish file")
+            .expect("file is empty");
         let write_time = start.elapsed();
         let start = CpuInstant::now();
         let reader = TsmReader::open(&disk, "d/1.tsm", BlockCache::new(1 << 20)).await.expect("open failed");

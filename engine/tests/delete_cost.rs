@@ -41,7 +41,7 @@ fn replica_with_file() -> Replica {
 /// Raises the watermarks to the timestamp of `event`.
 fn pass(replica: &Replica, event: usize) {
     for shard in shards() {
-        let advance = WatermarkAdvance { watermark: version(event).0, ..WatermarkAdvance::default() };
+        let advance = WatermarkAdvance { watermark: version(event).timestamp, ..WatermarkAdvance::default() };
         run(&replica.store, replica.store.advance_watermark(shard, advance)).expect("advance failed");
     }
 }
@@ -87,7 +87,7 @@ fn deletes_without_matches_share_one_manifest_per_shard() {
     }
     assert_eq!(replica.store.stats().tombstones_now, 0);
     replica.crash();
-    assert!(shards().into_iter().all(|shard| replica.state(shard).watermark == version(162).0));
+    assert!(shards().into_iter().all(|shard| replica.state(shard).watermark == version(162).timestamp));
     assert_eq!(replica.contents(), model_of(&[write_event(0)]));
 }
 

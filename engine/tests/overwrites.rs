@@ -88,7 +88,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Returns an event's version. Each pair of events shares an HLC timestamp and differs in the node ID.
 pub fn version(event: usize) -> Version {
-    (1_000 + event as u64 / 2, 1 + event as u64 % 2)
+    Version::new(1_000 + event as u64 / 2, 1 + event as u64 % 2)
 }
 
 pub fn apply(model: &mut Model, event: &Event) {
@@ -125,8 +125,8 @@ pub async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, no
                     let mut batch = versioned_batch(&points, version);
                     batch.mark_types_checked();
                     // Each node's versions are consecutive timestamps, so their spans touch.
-                    let stream = Stream { issuer: version.1, process: 1 };
-                    batch.set_span(Span { stream, start: version.0, end: version.0 + 1 });
+                    let stream = Stream { issuer: version.issuer, process: 1 };
+                    batch.set_span(Span { stream, start: version.timestamp, end: version.timestamp + 1 });
                     ShardWrite { shard: shard.shard, group: shard.group, batch }
                 })
                 .collect();
@@ -230,7 +230,7 @@ impl Replica<'_> {
                 }
                 Step::AdvanceWatermark => {
                     let oldest_pending = self.order[self.arrived..].iter().min();
-                    set_watermark(store, oldest_pending.map_or(0, |event| version(*event).0)).await;
+                    set_watermark(store, oldest_pending.map_or(0, |event| version(*event).timestamp)).await;
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
@@ -334,7 +334,9 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     let store = block_on(open(&disk, replica_options())).expect("open failed");
     run(&store, async {
         for (hlc, winner) in [(30, 30), (20, 30), (10, 30)] {
-            deliver(&store, &write(hlc), (u64::from(hlc), 1), now).await.expect("delivery failed");
+            deliver(&store, &write(hlc), Version::new(u64::from(hlc), 1), now)
+                .await
+                .expect("delivery failed");
             assert_value(&store, winner).await;
             now += 6 * SECOND;
             run_until_idle(&store, now).await.expect("background work failed");
@@ -345,7 +347,9 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     let store = block_on(open(&disk, standalone())).expect("open failed");
     run(&store, async {
         for hlc in [40, 50] {
-            deliver(&store, &write(hlc), (u64::from(hlc), 1), now).await.expect("delivery failed");
+            deliver(&store, &write(hlc), Version::new(u64::from(hlc), 1), now)
+                .await
+                .expect("delivery failed");
             assert_value(&store, hlc).await;
             now += 6 * SECOND;
             run_until_idle(&store, now).await.expect("background work failed");
@@ -354,7 +358,7 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     });
     let store = block_on(open(&disk.crash(), standalone())).expect("open failed");
     run(&store, async {
-        deliver(&store, &write(60), (60, 1), now).await.expect("delivery failed");
+        deliver(&store, &write(60), Version::new(60, 1), now).await.expect("delivery failed");
         assert_value(&store, 60).await;
         run_until_idle(&store, now + 20_000 * SECOND).await.expect("background work failed");
         assert_eq!(read_compacted(&store).await.len(), 1);
@@ -373,16 +377,18 @@ fn replayed_late_delete_keeps_newer_rows() {
     let store = block_on(open(&disk, options())).expect("open failed");
     run(&store, async {
         for nth in 0..8 {
-            deliver(&store, &write(nth), (30 + nth as u64, 1), now).await.expect("delivery failed");
+            deliver(&store, &write(nth), Version::new(30 + nth as u64, 1), now)
+                .await
+                .expect("delivery failed");
             apply(&mut expected, &write(nth));
             now += 6 * SECOND;
             // A single step only takes the snapshot. The eight files are compacted in a later step.
             store.background_step(now, 64 << 10).await.expect("background step failed");
         }
-        deliver(&store, &write(8), (50, 1), now).await.expect("delivery failed");
+        deliver(&store, &write(8), Version::new(50, 1), now).await.expect("delivery failed");
         apply(&mut expected, &write(8));
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
-        deliver(&store, &delete, (20, 1), now).await.expect("delivery failed");
+        deliver(&store, &delete, Version::new(20, 1), now).await.expect("delivery failed");
         set_watermark(&store, 60).await;
         run_until_idle(&store, now).await.expect("background work failed");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
@@ -404,7 +410,7 @@ fn older_write_that_arrives_during_a_delete_is_deleted() {
         let (disk, now) = (SimDisk::new(seed), 7 * SECOND);
         let store = block_on(open(&disk, options())).expect("open failed");
         run(&store, async {
-            deliver(&store, &write(1), (10, 1), SECOND).await.expect("delivery failed");
+            deliver(&store, &write(1), Version::new(10, 1), SECOND).await.expect("delivery failed");
             run_until_idle(&store, now).await.expect("background work failed");
             assert_eq!(store.stats().cache_rows_now, 0);
             disk.set_max_delay_polls(8);
@@ -412,9 +418,9 @@ fn older_write_that_arrives_during_a_delete_is_deleted() {
                 for _ in 0..polls {
                     futures_lite::future::yield_now().await;
                 }
-                deliver(&store, &write(2), (20, 1), now).await
+                deliver(&store, &write(2), Version::new(20, 1), now).await
             };
-            let (deleted, written) = zip(deliver(&store, &delete, (30, 1), now), hint).await;
+            let (deleted, written) = zip(deliver(&store, &delete, Version::new(30, 1), now), hint).await;
             deleted.and(written).expect("delivery failed");
         });
         assert_eq!(contents(&store), Model::new(), "seed {seed}, hint after {polls} polls");

@@ -3,7 +3,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::Column;
+use tidemark_engine::data::{Column, Version};
 use tidemark_engine::tsm::TsmWriter;
 use tidemark_model::{FieldType, SeriesKey, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -38,7 +38,7 @@ fn extreme_values_encode_identically_on_all_processors() {
             });
             writer.write_rows(&times, &columns.each_ref().map(|(id, column)| (*id, column))).await.unwrap();
         }
-        writer.finish((7, 1), (9, 2)).await.unwrap();
+        writer.finish(Version::new(7, 1), Version::new(9, 2)).await.unwrap();
     });
     assert_eq!(xxh3_64(&file_bytes(&disk)), 11_954_098_662_581_828_228);
 }

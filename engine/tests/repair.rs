@@ -147,7 +147,7 @@ fn settled_pair(events: &[Event]) -> [Replica; 2] {
         replicas.iter().for_each(|replica| replica.deliver(number, event));
     }
     for at in [0, 1] {
-        advance(&replicas, at, version(events.len() + 1).0);
+        advance(&replicas, at, version(events.len() + 1).timestamp);
         replicas[at].compact(20_000);
     }
     replicas
@@ -205,7 +205,7 @@ proptest! {
                 }
                 Step::Hint(_) if events.is_empty() => {}
                 Step::Hint(index) => replicas[at].deliver(index.index(events.len()), index.get(&events)),
-                Step::Advance => advance(&replicas, at, version(events.len()).0),
+                Step::Advance => advance(&replicas, at, version(events.len()).timestamp),
                 Step::Wait(wait) => {
                     seconds += wait;
                     replicas[at].compact(seconds);
@@ -293,7 +293,7 @@ fn rebuild_from_a_replica_that_lacks_data_is_refused() {
 fn batch_below_the_fence_is_refused_unless_it_is_a_duplicate() {
     let replica = Replica::new(1);
     replica.deliver(0, &write(1, 1));
-    replica.store.raise_fence(version(4).0);
+    replica.store.raise_fence(version(4).timestamp);
     [(0, write(1, 9)), (2, write(2, 9)), (4, write(3, 1))]
         .iter()
         .for_each(|(number, event)| replica.deliver(*number, event));
@@ -363,7 +363,8 @@ fn export_during_writes_has_all_rows_that_it_claims() {
     let writes = async {
         for (number, event) in events.iter().enumerate().skip(1) {
             deliver(&source.store, event, version(2 * number), NOW).await.expect("delivery failed");
-            let advance = WatermarkAdvance { watermark: version(2 * number).0 + 1, ..Default::default() };
+            let advance =
+                WatermarkAdvance { watermark: version(2 * number).timestamp + 1, ..Default::default() };
             source.store.advance_watermark(shard, advance).await.expect("failed to advance the watermark");
         }
     };
@@ -375,7 +376,10 @@ fn export_during_writes_has_all_rows_that_it_claims() {
     run(&joining.store, installed).expect("import failed");
     let state = joining.state(shard);
     assert!(state.watermark <= state.coverage.end());
-    assert_eq!(joining.contents(), model_of(&events[..(state.coverage.end() - version(0).0) as usize]));
+    assert_eq!(
+        joining.contents(),
+        model_of(&events[..(state.coverage.end() - version(0).timestamp) as usize])
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use futures_lite::future::{block_on, or};
 use proptest::prelude::*;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::data::ShardRef;
+use tidemark_engine::data::{ShardRef, Version};
 use tidemark_engine::disk::sim::StopMode;
 use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::{Error, Result};
@@ -19,7 +19,7 @@ pub const COLD_SECONDS: u64 = 20_000;
 pub fn backup_of(events: &[Event]) -> Replica {
     let backup = [Replica::new(9)];
     events.iter().enumerate().for_each(|(number, event)| backup[0].deliver(number, event));
-    advance(&backup, 0, version(events.len() + 1).0);
+    advance(&backup, 0, version(events.len() + 1).timestamp);
     (1..=3).for_each(|round| backup[0].compact(round * COLD_SECONDS));
     let [backup] = backup;
     backup
@@ -36,7 +36,7 @@ pub fn upload(target: &Replica, backup: &Replica, shard: ShardRef) -> Vec<u64> {
 
 fn restore(target: &Replica, backup: &Replica, shard: ShardRef, request: RestoreRequest) -> Result<bool> {
     let request = RestoreRequest { uploads: upload(target, backup, shard), ..request };
-    let new_version = (target.store.stored_until().max(target.state(shard).watermark), 1);
+    let new_version = Version::new(target.store.stored_until().max(target.state(shard).watermark), 1);
     run(&target.store, target.store.restore(shard, &request, new_version, 64)).map(|it| it.is_repaired)
 }
 
@@ -64,7 +64,7 @@ proptest! {
         for (number, event) in events.iter().enumerate() {
             target[0].deliver(number, event);
             if number == compacted.index(events.len()) {
-                advance(&target, 0, version(number).0);
+                advance(&target, 0, version(number).timestamp);
                 (1..=2).for_each(|round| target[0].compact(round * COLD_SECONDS));
             }
         }

@@ -62,7 +62,7 @@ proptest! {
         let (backup, mut replicas) = (backup_of(&backed_up), [Replica::new(1), Replica::new(2)]);
         let first = first.index(events.len());
         let arrivals = [first, first + delay.index(events.len() - first)];
-        let restore_version = replace.then(|| (version(newer_than.index(events.len())).0, u64::MAX));
+        let restore_version = replace.then(|| Version::new(version(newer_than.index(events.len())).timestamp, u64::MAX));
         let restore = |shard| Restore { shard, version: restore_version, ..Restore::new(&backup, 7) };
         let mut restores = Vec::from_iter(shards().into_iter().map(restore));
         for (replica, arrival) in replicas.iter().zip(arrivals) {
@@ -81,7 +81,7 @@ proptest! {
         prop_assert_eq!(&replicas[1].contents(), &expected);
         for at in 0..2 {
             replicas[at].crash();
-            advance(&replicas, at, version(events.len() + 1).0);
+            advance(&replicas, at, version(events.len() + 1).timestamp);
             (3..=5).for_each(|round| replicas[at].compact(round * COLD_SECONDS));
             prop_assert_eq!(&replicas[at].contents(), &expected);
         }

@@ -2,7 +2,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::scan::Scan;
@@ -29,7 +29,7 @@ async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {
         let columns = FIELDS.map(|name| (writer.intern_field(&[name], FieldType::Integer), &column));
         writer.write_rows(&times, &columns).await?;
     }
-    writer.finish((1, 1), (1, 1)).await?;
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await?;
     let reader = TsmReader::open(disk, "data/1.tsm", BlockCache::new(16 << 20)).await?;
     Ok(ShardSources::from_files(vec![FileSource { reader, tombstones: None, pinned: None }]))
 }

@@ -3,7 +3,7 @@
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::{Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::scan::Scan;
@@ -26,7 +26,7 @@ async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {
             writer.write_rows(&[1], &[(field, &column)]).await?;
         }
     }
-    writer.finish((1, 1), (1, 1)).await?;
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await?;
     let reader = TsmReader::open(disk, "data/1.tsm", BlockCache::new(16 << 20)).await?;
     Ok(ShardSources::from_files(vec![FileSource { reader, tombstones: None, pinned: None }]))
 }

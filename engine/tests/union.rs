@@ -101,7 +101,7 @@ fn salvage_keeps_the_rows_of_a_donor_that_missed_an_import_and_a_delete() {
     }
     import(&local, &write(3, 1));
     let mut replicas = [corrupt(&local, "1.tsm"), donor];
-    (0..2).for_each(|at| advance(&replicas, at, version(2).0));
+    (0..2).for_each(|at| advance(&replicas, at, version(2).timestamp));
     let [local, donor] = &mut replicas;
     local.deliver(4, &delete(2));
     repair(local, &[donor], Repair::Salvage { last_delete: version(4) });
@@ -119,9 +119,9 @@ fn salvage_takes_an_overwrite_from_a_donor_that_missed_an_import() {
         }
         import(&local, &write(3, 1));
         let mut replicas = [corrupt(&local, "2.tsm"), donor];
-        advanced.for_each(|at| advance(&replicas, at, version(2).0));
+        advanced.for_each(|at| advance(&replicas, at, version(2).timestamp));
         let [local, donor] = &mut replicas;
-        repair(local, &[donor], Repair::Salvage { last_delete: (0, 0) });
+        repair(local, &[donor], Repair::Salvage { last_delete: Version::default() });
         assert_eq!(local.contents(), model_of(&[write(1, 1), write(3, 1)]));
     }
 }
@@ -135,7 +135,7 @@ fn salvage_applies_a_delete_that_one_donor_has_settled_and_another_has_lost() {
         replica.deliver(2, &delete(1));
         replica.deliver(4, &write(2, 1));
     }
-    advance(&replicas, 1, version(5).0);
+    advance(&replicas, 1, version(5).timestamp);
     let [mut local, settled] = replicas;
     repair(&mut local, &[&settled, &rolled_back], Repair::Salvage { last_delete: version(2) });
     assert_eq!(local.contents(), model_of(&[write(2, 1)]));

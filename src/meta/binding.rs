@@ -129,11 +129,12 @@ mod tests {
     use crate::apply::apply;
     use crate::apply::owners::tests::cluster;
     use crate::codec::{decode_command, encode_command};
+    use tidemark_engine::data::Version;
 
     fn bound_drop(meta: &mut ClusterMeta) -> Command {
         meta.feature_level = BINDING_LEVEL;
         let target = DropTarget::Database { name: "db".to_owned() };
-        Command::Drop { version: (7, 1), target }.bind(meta, Vec::new())
+        Command::Drop { version: Version::new(7, 1), target }.bind(meta, Vec::new())
     }
 
     #[test]

@@ -410,13 +410,14 @@ impl ClusterMeta {
         watermark: u64,
     ) -> (Version, Vec<Version>) {
         let (mut last, mut recent) = (group.last_delete, Vec::new());
-        let removals = self.removals.iter().rev().take_while(|removal| removal.version.0 >= watermark);
+        let removals =
+            self.removals.iter().rev().take_while(|removal| removal.version.timestamp >= watermark);
         for removal in removals.filter(|removal| removal.is_delete_in(self, database, group)) {
             if removal.last_shard >= Some(shard) {
                 recent.push(removal.version);
             } else if removal.version == last {
                 // The shard has replaced one that was dropped after the delete.
-                last = (0, 0);
+                last = Version::default();
             }
         }
         (last, recent)

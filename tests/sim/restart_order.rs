@@ -189,7 +189,7 @@ fn lead_does_not_grow_if_every_boot_starts_with_a_fast_clock() {
             futures_lite::future::zip(first_two, start(&world, 2)).await;
             set_clocks(0);
             sleep(&world, 20).await;
-            let timestamp = node(&world, 0).cores().next_version().0 as i64;
+            let timestamp = node(&world, 0).cores().next_version().timestamp as i64;
             let lead_ms = (timestamp - world.simulation.runtime().wall_ns()) / 1_000_000;
             assert!(lead_ms.abs_diff(FAST_MS) < 1_000, "boot {boot_id}: the lead is {lead_ms} ms");
         }
@@ -283,7 +283,7 @@ fn clean_restart_without_peers_neither_waits_nor_goes_back() {
         simulate_cluster(async move |world| {
             start_written_cluster(&world).await;
             (0..2).for_each(|index| world.kill(index, false));
-            let before = node(&world, 2).cores().next_version().0;
+            let before = node(&world, 2).cores().next_version().timestamp;
             stop_cleanly(&world, 2).await;
             world.set_clock(2, clock_ms);
             let elapsed_ms = start(&world, 2).await;
@@ -392,7 +392,7 @@ fn reboot_in_a_partition_allows_for_system_clocks_that_were_already_fast() {
             world.kill(2, true);
             world.set_clock(2, after_ms);
             world.partition(&world.links_of(2), start(&world, 2)).await;
-            let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().0);
+            let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().timestamp);
             assert!(own.abs_diff(peer) < 10_000_000, "{fast:?}: {own} and {peer}");
         });
     }
@@ -411,7 +411,7 @@ fn estimated_clock_survives_a_crash_right_after_startup() {
             }
         };
         world.partition(&world.links_of(2), while_cut_off).await;
-        let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().0);
+        let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().timestamp);
         assert!(own > peer + 59_000_000_000, "{own} and {peer}");
     });
 }

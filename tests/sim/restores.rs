@@ -320,7 +320,7 @@ async fn file_with(times: Range<i64>, value: i64) -> Vec<u8> {
         writer.begin_series(b"m")?;
         let field = writer.intern_field(b"v", FieldType::Integer);
         writer.write_rows(&Vec::from_iter(times), &[(field, &column)]).await?;
-        writer.finish((0, 0), (0, 0)).await
+        writer.finish(Version::default(), Version::default()).await
     };
     written.await.expect("failed to write the file");
     disk.files().into_iter().next().expect("no file").1

@@ -184,7 +184,7 @@ fn one_reader_matches_the_model_across_shards_and_selections() {
         series.check(&mut buffers, ReadSelection::ALL);
         let (mut parts, _) =
             series.check(&mut buffers, ReadSelection { with_versions: true, ..ReadSelection::ALL });
-        parts.iter_mut().for_each(|part| part.retain_versions_since((5, 0)));
+        parts.iter_mut().for_each(|part| part.retain_versions_since(Version::new(5, 0)));
         assert_eq!(table(&parts), series.expected(ReadSelection::ALL, 5));
         for _ in 0..3 {
             let (time, names, with_versions) = (random.range(&series), random.names(), random.below(4) == 0);

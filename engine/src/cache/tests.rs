@@ -149,7 +149,7 @@ fn unsorted_rows_get_versions_only_on_overwrite() {
             let newer: Vec<Point> = (0..count).map(|at| (0, 2 * at, vec![(1, 9)])).collect();
             for (points, hlc_timestamp) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
                 let mut batch = batch(&points);
-                batch.set_version((hlc_timestamp, 1));
+                batch.set_version(Version::new(hlc_timestamp, 1));
                 cache.insert(&mut index, &batch);
             }
             let rows = cache.read(&index, 0, ReadSelection::ALL).expect("series has no rows");

@@ -128,7 +128,8 @@ impl Manifest {
         // has versions.
         let format = if self.coverage.is_some() {
             FORMAT_COVERAGE
-        } else if self.watermark > (0, 0) || self.files.iter().any(|file| file.versions.is_some()) {
+        } else if self.watermark > Version::default() || self.files.iter().any(|file| file.versions.is_some())
+        {
             FORMAT_VERSIONS
         } else {
             FORMAT
@@ -179,7 +180,7 @@ impl Manifest {
                 time_min: unzigzag(take_varint(bytes)?),
                 time_max: unzigzag(take_varint(bytes)?),
                 versions: None,
-                floor: (0, 0),
+                floor: Version::default(),
             });
         }
         for _ in 0..take_varint(bytes)? {
@@ -196,7 +197,7 @@ impl Manifest {
         if format >= FORMAT_VERSIONS {
             for file in &mut manifest.files {
                 let has_versions = take_byte(bytes)? != 0;
-                let mut take_version = || Some((take_varint(bytes)?, take_varint(bytes)?));
+                let mut take_version = || Version::take(bytes).ok();
                 if has_versions {
                     file.versions = Some((take_version()?, take_version()?));
                 }
@@ -204,8 +205,8 @@ impl Manifest {
             }
             manifest.watermark = match (take_varint(bytes)?, take_varint(bytes)?) {
                 // Release 7031218 saved this if a node gained its first peer during a snapshot.
-                (u64::MAX, _) => (0, 0),
-                watermark => watermark,
+                (u64::MAX, _) => Version::default(),
+                (timestamp, issuer) => Version::new(timestamp, issuer),
             };
         }
         if format == FORMAT_COVERAGE {
@@ -289,7 +290,7 @@ mod tests {
             time_min: -1,
             time_max: i64::MAX - 1,
             versions: None,
-            floor: (0, 0),
+            floor: Version::default(),
         };
         let measurement = Some(b"m".to_vec());
         Manifest {
@@ -300,7 +301,7 @@ mod tests {
                 vec![3, 8],
             )],
             replayed: vec![(0, 17), (4, 1)],
-            watermark: (0, 0),
+            watermark: Version::default(),
             coverage: None,
         }
     }
@@ -308,15 +309,15 @@ mod tests {
     #[test]
     fn manifest_round_trips_and_detects_corruption() {
         let mut with_versions = manifest();
-        with_versions.files[1].versions = Some(((5, 0), (u64::MAX, 2)));
-        with_versions.files[0].floor = (4, 1);
-        with_versions.tombstones[0].0.before = Some((7, 1));
+        with_versions.files[1].versions = Some((Version::new(5, 0), Version::new(u64::MAX, 2)));
+        with_versions.files[0].floor = Version::new(4, 1);
+        with_versions.tombstones[0].0.before = Some(Version::new(7, 1));
         assert_eq!(Manifest::from_bytes(&with_versions.to_bytes()), Ok(with_versions));
-        let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
+        let with_watermark = Manifest { watermark: Version::new(9, 1), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
-        let infinite = Manifest { watermark: (u64::MAX, 0), ..manifest() };
+        let infinite = Manifest { watermark: Version::new(u64::MAX, 0), ..manifest() };
         assert_eq!(Manifest::from_bytes(&infinite.to_bytes()), Ok(manifest()));
-        let coverage = [Span::standalone((7, 1), b"delete")].into_iter().collect();
+        let coverage = [Span::standalone(Version::new(7, 1), b"delete")].into_iter().collect();
         let mut saved = SavedCoverage { coverage, base: 5, ..SavedCoverage::default() };
         saved.imports.add(2);
         let with_coverage = Manifest { coverage: Some(saved), ..manifest() };

@@ -8,7 +8,7 @@ use crate::codec::CompressionTier;
 use crate::compact::content::{Content, ContentReader};
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::{Merge, VersionFilter};
-use crate::data::Rows;
+use crate::data::{Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::pool::Pool;
@@ -34,7 +34,8 @@ pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) ->
     }
     let (pool, yield_budget) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
     // Versions are not needed in a standalone file.
-    let (filter, tier) = (VersionFilter::All((0, 0)..(u64::MAX, u64::MAX)), CompressionTier::Hot);
+    let (filter, tier) =
+        (VersionFilter::All(Version::default()..Version::new(u64::MAX, u64::MAX)), CompressionTier::Hot);
     let tombstones = Rc::clone(&file_set.tombstones);
     let mut merge =
         Merge::start(disk, &pool, &block_cache, path, &file_set.files, tombstones, filter, tier).await?;
@@ -81,7 +82,7 @@ impl<D: Disk> RowReader<D> {
             };
             rows.retain_range(self.time);
             if !rows.is_empty() && prefix.is_none_or(|name| series_key::measurement_escaped(key) == name) {
-                rows.strip_versions(&((0, 0)..(u64::MAX, u64::MAX)));
+                rows.strip_versions(&(Version::default()..Version::new(u64::MAX, u64::MAX)));
                 return Ok(self.key.as_deref().map(|key| (key, rows)));
             }
         }

@@ -124,9 +124,9 @@ impl Predicate {
         if let Some(name) = &self.measurement {
             put_prefixed(out, name);
         }
-        if let Some((hlc, node_id)) = self.before {
-            out.extend_from_slice(&hlc.to_le_bytes());
-            out.extend_from_slice(&node_id.to_le_bytes());
+        if let Some(Version { timestamp, issuer }) = self.before {
+            out.extend_from_slice(&timestamp.to_le_bytes());
+            out.extend_from_slice(&issuer.to_le_bytes());
         }
         self.series.is_some().put(out);
         self.series.iter().for_each(|filter| put_filter(out, filter));
@@ -139,7 +139,8 @@ impl Predicate {
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
         let flags = take_byte(bytes).filter(|flags| *flags < 8)?;
         let measurement = if flags & 1 == 0 { None } else { Some(take_prefixed(bytes)?.to_vec()) };
-        let before = if flags & 2 == 0 { None } else { Some((take_u64(bytes)?, take_u64(bytes)?)) };
+        let before =
+            if flags & 2 == 0 { None } else { Some(Version::new(take_u64(bytes)?, take_u64(bytes)?)) };
         let series = match take_byte(bytes)? {
             0 => None,
             1 => Some(take_filter(bytes)?),
@@ -286,7 +287,7 @@ mod tests {
                 TagFilter::Constant(false),
             ])),
             time: TimeRange::new(-5, i64::MAX),
-            before: Some((u64::MAX, 7)),
+            before: Some(Version::new(u64::MAX, 7)),
             fields: None,
         }
     }
@@ -324,7 +325,11 @@ mod tests {
         let other_key = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;
         assert_eq!(
             masks(&tombstones, 7, &matching_key).collect::<Vec<_>>(),
-            [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)), fields: None }]
+            [Mask {
+                time: TimeRange::new(-5, i64::MAX),
+                before: Some(Version::new(u64::MAX, 7)),
+                fields: None
+            }]
         );
         assert_eq!(
             masks(&tombstones, 6, &matching_key).count() + masks(&tombstones, 7, &other_key).count(),

@@ -43,7 +43,7 @@ binary_struct!(Stream { issuer, process });
 impl Span {
     /// Returns the span of something that is not part of a sequence: a delete, or a part of a split batch.
     /// `content` distinguishes it from others with the same version.
-    pub fn standalone((timestamp, issuer): Version, content: &[u8]) -> Self {
+    pub fn standalone(Version { timestamp, issuer }: Version, content: &[u8]) -> Self {
         let stream = Stream { issuer, process: series_key::hash(content) | 1 };
         Self { stream, start: timestamp, end: timestamp.saturating_add(1) }
     }
@@ -116,14 +116,14 @@ impl Coverage {
     }
 
     /// Returns whether a delete with this version was applied.
-    pub fn contains_delete(&self, (timestamp, issuer): Version) -> bool {
+    pub fn contains_delete(&self, Version { timestamp, issuer }: Version) -> bool {
         self.0
             .iter()
             .any(|span| span.stream.issuer == issuer && (span.start, span.end - 1) == (timestamp, timestamp))
     }
 
     /// Returns whether a row with this version may be from a batch in the set.
-    pub fn may_contain(&self, (timestamp, issuer): Version) -> bool {
+    pub fn may_contain(&self, Version { timestamp, issuer }: Version) -> bool {
         let is_issuer = |span: &&Span| span.stream.issuer == issuer || span.is_untracked();
         self.0.iter().filter(is_issuer).any(|span| (span.start..span.end).contains(&timestamp))
     }
@@ -222,7 +222,7 @@ mod tests {
             prop_assert_eq!(points(a.without(&b).spans()), &one - &other);
             prop_assert_eq!(points(a.intersection(&b).spans()), &one & &other);
             prop_assert_eq!(a.contains(&probe), points(&[probe]).is_subset(&one));
-            let version = (probe.start, probe.stream.issuer);
+            let version = Version::new(probe.start, probe.stream.issuer);
             prop_assert_eq!(a.may_contain(version), one.contains(&(probe.stream, probe.start)));
             // Decoding also checks that the spans are sorted and merged.
             for set in [a.without(&b), a.intersection(&b), a] {

@@ -89,6 +89,6 @@ impl FieldSet {
                 builder.add_row(row.series, row.layout, row.timestamp, values);
             }
         }
-        builder.finish(batch.version().0, batch.version().1)
+        builder.finish(batch.version().timestamp, batch.version().issuer)
     }
 }

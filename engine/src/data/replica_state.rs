@@ -69,7 +69,9 @@ impl ReplicaState {
 
     /// Returns whether this replica has not applied the delete with this version, and still can.
     pub fn lacks_delete(&self, delete: Version) -> bool {
-        delete > (0, 0) && delete.0 >= self.watermark && !self.coverage.contains_delete(delete)
+        delete > Version::default()
+            && delete.timestamp >= self.watermark
+            && !self.coverage.contains_delete(delete)
     }
 
     /// Returns whether this replica lacks a batch of `coverage` that another owner's `watermark` has passed.

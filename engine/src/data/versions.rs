@@ -22,9 +22,25 @@ use tidemark_model::{FieldType, TimeRange};
 
 use super::column::{Bitmap, Column, ColumnData};
 use super::rows::{Field, Rows};
+use crate::binary_struct;
 
-/// The `(HLC timestamp, node ID)` of a batch or delete. The higher version wins.
-pub type Version = (u64, u64);
+/// The version of a batch or delete. The higher version wins. The default is older than any write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Version {
+    /// The hybrid logical clock's reading, in nanoseconds since the Unix epoch.
+    pub timestamp: u64,
+    /// The node and core that read the clock. It breaks ties.
+    pub issuer: u64,
+}
+
+impl Version {
+    #[inline]
+    pub const fn new(timestamp: u64, issuer: u64) -> Self {
+        Self { timestamp, issuer }
+    }
+}
+
+binary_struct!(Version { timestamp, issuer });
 
 /// The name of the row version column, and the name prefix of per-field version columns.
 const VERSION_COLUMN_NAME: &[u8] = b"\n";
@@ -52,8 +68,8 @@ pub(crate) fn row_version_field() -> Field {
 
 /// Encodes a version for storage in a column.
 #[inline]
-pub(crate) fn to_bytes((hlc_timestamp, node): Version) -> [u8; 16] {
-    (u128::from(hlc_timestamp) << 64 | u128::from(node)).to_be_bytes()
+pub(crate) fn to_bytes(Version { timestamp, issuer }: Version) -> [u8; 16] {
+    (u128::from(timestamp) << 64 | u128::from(issuer)).to_be_bytes()
 }
 
 /// A view of the version columns of a set of rows.
@@ -245,7 +261,7 @@ impl Rows {
 
     /// Gives all values the same version.
     pub(crate) fn set_version(&mut self, version: Version) {
-        self.strip_versions(&((0, 0)..(u64::MAX, u64::MAX)));
+        self.strip_versions(&(Version::default()..Version::new(u64::MAX, u64::MAX)));
         let (mut row_versions, bytes) = (Column::empty(FieldType::String), to_bytes(version));
         self.times.iter().for_each(|_| row_versions.push_string(Some(&bytes)));
         self.put_versions(row_versions, Vec::new());
@@ -253,7 +269,7 @@ impl Rows {
 
     /// Makes unversioned values count as just newer than `floor` in later merges.
     pub(crate) fn set_version_floor(&mut self, floor: Version) {
-        if floor == (0, 0) {
+        if floor == Version::default() {
             return;
         }
         // With an extra byte, the value sorts after `floor` and before the next version.
@@ -378,7 +394,8 @@ mod tests {
         }
         if *version > 0 {
             rows.fields.push(row_version_field());
-            rows.columns.push(Column::from_value(&Value::String(to_bytes((*version, 1)).to_vec())));
+            rows.columns
+                .push(Column::from_value(&Value::String(to_bytes(Version::new(*version, 1)).to_vec())));
         }
         rows
     }
@@ -442,7 +459,7 @@ mod tests {
 
             let mut older = rows.clone();
             let range = TimeRange::new(deleted.0, deleted.1);
-            older.remove_older(range, (deleted.2, 0));
+            older.remove_older(range, Version::new(deleted.2, 0));
             let is_retained = |time: i64, version: u64| !range.contains(time) || version >= deleted.2.max(1);
             let retained = model.iter().filter(|((time, _), (version, _))| is_retained(*time, *version));
             let retained: Model = retained.map(|(key, value)| (key.clone(), *value)).collect();
@@ -452,23 +469,23 @@ mod tests {
 
             // Filter by version, as when sending data to another node. Unversioned values are left out.
             let (mut part, since) = (rows.clone(), deleted.2.max(1));
-            part.set_version_floor((3, 1));
-            part.retain_versions_since((since, 0));
+            part.set_version_floor(Version::new(3, 1));
+            part.retain_versions_since(Version::new(since, 0));
             let expected = model.iter().filter(|(_, (version, _))| *version >= since);
             let expected: Model = expected.map(|(key, value)| (key.clone(), *value)).collect();
             prop_assert!(part.is_in_order());
             prop_assert_eq!(read(&part), expected);
 
-            rows.strip_versions(&((stripped.0, 0)..(stripped.1, 0)));
+            rows.strip_versions(&(Version::new(stripped.0, 0)..Version::new(stripped.1, 0)));
             for (version, _) in model.values_mut() {
                 *version = if (stripped.0..stripped.1).contains(version) { 0 } else { *version };
             }
             // Stripping also removes the floor that was given to unversioned values.
             let mut floored = rows.clone();
-            floored.set_version_floor((3, 1));
+            floored.set_version_floor(Version::new(3, 1));
             floored.append(&row(&(9, 3, vec![(0, 0)])));
             floored.sort_and_deduplicate();
-            floored.strip_versions(&((0, 0)..(0, 0)));
+            floored.strip_versions(&(Version::default()..Version::default()));
             model.insert((9, b"a".to_vec()), (3, 0));
             prop_assert_eq!(read(&floored), model.clone());
             model.remove(&(9, b"a".to_vec()));

@@ -159,7 +159,7 @@ mod tests {
 
     use super::*;
     use crate::codec::CompressionTier;
-    use crate::data::{Column, ColumnData};
+    use crate::data::{Column, ColumnData, Version};
     use crate::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 
     #[test]
@@ -175,7 +175,11 @@ mod tests {
             let field = writer.intern_field(b"v", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7, 8]), present: None };
             writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("write failed");
-            writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");
+            writer
+                .finish(Version::default(), Version::default())
+                .await
+                .expect("failed to finish file")
+                .expect("file is empty");
             assert_eq!(disk.list("a/b").await.expect("list failed").len(), 1);
             let reader = TsmReader::open(&disk, "a/b/1.tsm", BlockCache::new(0)).await.expect("open failed");
             let series =

@@ -183,7 +183,7 @@ impl<D: Disk> FileSet<D> {
         if manifest.files.iter().all(|file| file.versions.is_none()) {
             // A file's `floor` is the lower bound for the versions that it omits, which only matters when
             // some file stores versions.
-            manifest.files.iter_mut().for_each(|file| file.floor = (0, 0));
+            manifest.files.iter_mut().for_each(|file| file.floor = Version::default());
         }
         let files = manifest
             .files

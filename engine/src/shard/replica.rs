@@ -105,7 +105,7 @@ impl Replica {
 
     /// Returns the span that storing `batch` adds to the coverage.
     pub(crate) fn span_of(&self, batch: &Batch) -> Span {
-        batch.span().unwrap_or_else(|| Span::untracked(self.log.node, batch.version().0))
+        batch.span().unwrap_or_else(|| Span::untracked(self.log.node, batch.version().timestamp))
     }
 
     /// Records a batch or a delete that is in the WAL and has been applied.
@@ -181,7 +181,7 @@ impl Replica {
         state.coverage.add_all(&self.sealed);
         state.coverage.add_all(&self.hot);
         state.imports = self.saved.imports.clone();
-        state.saved_watermark = manifest.watermark.0;
+        state.saved_watermark = manifest.watermark.timestamp;
         state.watermark = state.watermark.max(state.saved_watermark);
         state.base = state.base.max(self.saved.base);
         self.required.add_all(&self.saved.required);
@@ -198,7 +198,8 @@ impl Replica {
 
     /// Returns the coverage of a manifest that was written without any.
     fn untracked_coverage(&self, manifest: &Manifest) -> SavedCoverage {
-        let newest = manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max.0).max();
+        let newest =
+            manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max.timestamp).max();
         let mut imports = self.saved.imports.clone();
         if !manifest.files.is_empty() {
             imports.add_untracked();

@@ -16,7 +16,7 @@ use crate::compact::merge::VersionFilter;
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::data::coverage::Span;
 use crate::data::replica_state::ReplicaState;
-use crate::data::{ShardId, ShardRef};
+use crate::data::{ShardId, ShardRef, Version};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
@@ -60,7 +60,8 @@ impl<D: Disk> Store<D> {
     ) -> Result<Transfer> {
         let (shard, file_set, mut manifest) = self.flush_for_export(shard).await?;
         let saved = manifest.coverage.as_ref().ok_or(Error::Closed)?;
-        let Some(receiver) = receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.0, saved))
+        let Some(receiver) =
+            receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.timestamp, saved))
         else {
             self.pin_export(shard.id, false, file_set.files, Vec::new(), now_ns);
             return Ok(Transfer { since: None, manifest, superseded: Vec::new() });
@@ -86,7 +87,8 @@ impl<D: Disk> Store<D> {
         if is_tracked || file_set.files.is_empty() {
             return Ok(());
         }
-        let span = Span::standalone((inner.fence.get().max(state.watermark), 0), &token.to_le_bytes());
+        let span =
+            Span::standalone(Version::new(inner.fence.get().max(state.watermark), 0), &token.to_le_bytes());
         let mut manifest = (*file_set.manifest).clone();
         if let Some(replica) = shard.replica() {
             let saved = replica.save_to(&mut manifest, false);
@@ -123,7 +125,8 @@ impl<D: Disk> Store<D> {
         now_ns: u64,
     ) -> Result<Option<FileEntry>> {
         let inner = &*self.0;
-        let has_rows = |file: &&Rc<ShardFile<D>>| file.entry.versions.is_some_and(|(_, max)| max.0 >= since);
+        let has_rows =
+            |file: &&Rc<ShardFile<D>>| file.entry.versions.is_some_and(|(_, max)| max.timestamp >= since);
         let files: Vec<_> = file_set.files.iter().filter(has_rows).cloned().collect();
         if files.is_empty() {
             return Ok(None);
@@ -135,7 +138,7 @@ impl<D: Disk> Store<D> {
             return Err(Error::DiskFull { free_bytes: free });
         }
         let id = temporary_id(token);
-        let filter = VersionFilter::Since((since, 0));
+        let filter = VersionFilter::Since(Version::new(since, 0));
         let mut merge =
             self.start_merge(&shard.path(id), &files, file_set, filter, CompressionTier::Hot).await?;
         if let Err(error) = merge.run(&inner.yield_budget).await {
@@ -143,8 +146,8 @@ impl<D: Disk> Store<D> {
             return self.stop_on_write_error(Err(error));
         }
         let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 else { return Ok(None) };
-        let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
-        entry.versions = Some(((since, 0), meta.version_max));
+        let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &(Version::default()..Version::default()));
+        entry.versions = Some((Version::new(since, 0), meta.version_max));
         let file = Rc::new(ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache));
         inner.replaced_files.borrow_mut().push(file.clone());
         self.pin_export(shard.id, true, Rc::new(vec![file]), Vec::new(), now_ns);

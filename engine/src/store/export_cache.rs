@@ -60,7 +60,8 @@ impl<D: Disk> Store<D> {
             let cache = shard.cache();
             let sealed = cache.sealed().map(|sealed| (sealed, self.settled_version(shard, false)));
             // No row is ever added to an export, so its last file needs no versions for later conflicts.
-            for (generation, settled) in sealed.into_iter().chain([(cache.hot(), (u64::MAX, 0))]) {
+            for (generation, settled) in sealed.into_iter().chain([(cache.hot(), Version::new(u64::MAX, 0))])
+            {
                 let omitted_versions = version_floor(&manifest.files)..settled;
                 if let Some(encoded) = self.encode_generation(&cache, generation, &omitted_versions).await {
                     add(&mut manifest, encoded);
@@ -139,6 +140,6 @@ fn unreadable_entry(rows: u64, time: TimeRange) -> FileEntry {
         time_min: time.start,
         time_max: time.end.saturating_sub(1),
         versions: None,
-        floor: (0, 0),
+        floor: Version::default(),
     }
 }

@@ -50,7 +50,7 @@ impl ImportPosition {
     pub fn precedes(&self, delete: Version) -> bool {
         match self.version {
             Some(version) => version < delete,
-            None => delete > (self.watermark, 0) && !self.deletes.contains_delete(delete),
+            None => delete > Version::new(self.watermark, 0) && !self.deletes.contains_delete(delete),
         }
     }
 
@@ -90,7 +90,7 @@ impl ImportPosition {
     /// file at the same position, and merge their replicas otherwise. `listed_deletes` come from the
     /// metadata, and stand in for the tombstones that some owners have dropped.
     pub(super) fn derive_id(&self, footer: &[u8], listed_deletes: &[Version]) -> u64 {
-        let applied = self.deletes.spans().iter().map(|span| (span.start, span.stream.issuer));
+        let applied = self.deletes.spans().iter().map(|span| Version::new(span.start, span.stream.issuer));
         let mut deletes = Vec::from_iter(applied.chain(listed_deletes.iter().copied()));
         deletes.sort_unstable();
         deletes.dedup();

@@ -111,7 +111,7 @@ impl<D: Disk> Store<D> {
             FileOrigin::Repair(Transfer { manifest: source, .. }) => {
                 let is_unknown_to_source = |delete: &Predicate| {
                     delete.span().zip(source.coverage.as_ref()).is_some_and(|(span, saved)| {
-                        span.start >= source.watermark.0 && !saved.coverage.contains(&span)
+                        span.start >= source.watermark.timestamp && !saved.coverage.contains(&span)
                     })
                 };
                 let listed = source.tombstones.iter().filter(|(_, files)| files.contains(&upload_id));

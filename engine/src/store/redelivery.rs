@@ -33,7 +33,8 @@ impl<D: Disk> Store<D> {
         let (schema, mut cursor) = (reader.schema().await?, reader.uncached_cursor());
         let selected_version = |bytes: &[u8]| {
             let version = u128::from_be_bytes(bytes.try_into().ok()?);
-            Some(((version >> 64) as u64, version as u64)).filter(|version| *version >= version_min)
+            Some(Version::new((version >> 64) as u64, version as u64))
+                .filter(|version| *version >= version_min)
         };
         while let Some(series) = cursor.next().await? {
             let measurement = series_key::measurement(&series.key);

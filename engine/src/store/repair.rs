@@ -157,10 +157,10 @@ impl<D: Disk> Store<D> {
         replayed: &[(u64, u64)],
     ) -> Result<()> {
         let inner = &*self.0;
-        let source_state = ReplicaState::from_saved(source.watermark.0, source_saved);
+        let source_state = ReplicaState::from_saved(source.watermark.timestamp, source_saved);
         // The source has all batches below its watermark, and may have dropped the tombstones that apply to
         // them. None may be in the cache or the WAL after the rebuild.
-        shard.update_replica(|replica| replica.raise_rebuild_fence(source.watermark.0));
+        shard.update_replica(|replica| replica.raise_rebuild_fence(source.watermark.timestamp));
         self.enqueue_and_wait(CommitOperation::Write { writes: Vec::new() }, 0, None).await?;
         let _guard = inner.shard_files_lock.lock().await;
         let file_set = self.flush_shard(shard).await?;
@@ -175,7 +175,7 @@ impl<D: Disk> Store<D> {
         // Replicas that diverge cannot be merged, so one must give way even if each lacks an import.
         let is_diverged =
             state.conflicts_with(&source_saved.coverage) || source_state.conflicts_with(&saved.coverage);
-        let may_lose_imports = state.is_stale(source.watermark.0, source_saved)
+        let may_lose_imports = state.is_stale(source.watermark.timestamp, source_saved)
             || is_diverged && !state.imports.contains_all(&source_saved.imports);
         if !state.imports.has_same_ids(imports)
             || !source_saved.imports.can_replace(&state.imports) && !may_lose_imports
@@ -191,7 +191,7 @@ impl<D: Disk> Store<D> {
         manifest.files.retain(|file| !superseded.contains(&file.id));
         keep_rows_from(
             &mut manifest,
-            source.watermark.0,
+            source.watermark.timestamp,
             local_only.spans().iter().map(|span| span.start).min(),
         );
         let (mut entries, mut ids) = (Vec::with_capacity(source.files.len()), HashMap::new());
@@ -263,8 +263,8 @@ pub(super) fn deletes<'m>(
 /// Removes the rows below `watermark` from `manifest`. Also removes the files, which may be corrupt, that
 /// have no row from `needed_since` on.
 pub(super) fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_since: Option<u64>) {
-    let before = (watermark, 0).max((0, 1));
-    let is_needed = |max: Version| max >= before && needed_since.is_some_and(|since| max.0 >= since);
+    let before = Version::new(watermark, 0).max(Version::new(0, 1));
+    let is_needed = |max: Version| max >= before && needed_since.is_some_and(|since| max.timestamp >= since);
     manifest.files.retain(|file| file.versions.is_some_and(|(_, max)| is_needed(max)));
     let mut kept: Vec<u64> = manifest.files.iter().map(|file| file.id).collect();
     kept.sort_unstable();

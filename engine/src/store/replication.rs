@@ -72,7 +72,8 @@ impl<D: Disk> Store<D> {
                 states.push((id, state));
             }
         }
-        let fenced_until = inner.fence.get().min(inner.commit.version_min().map_or(u64::MAX, |it| it.0));
+        let fenced_until =
+            inner.fence.get().min(inner.commit.version_min().map_or(u64::MAX, |it| it.timestamp));
         if log.newest().is_some_and(|(_, shard)| !shards.contains_key(&shard)) {
             log.reset_newest(
                 shards.iter().map(|(id, shard)| (shard.replica_state().stored_until(), *id)).max(),
@@ -123,7 +124,7 @@ impl<D: Disk> Store<D> {
         shard.update_replica(|replica| replica.advance(advance));
         let files = manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max);
         let deletes = manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
-        if files.chain(deletes).any(|version| (previous..shard.watermark()).contains(&version.0)) {
+        if files.chain(deletes).any(|version| (previous..shard.watermark()).contains(&version.timestamp)) {
             shard.set_needs_planning(true);
             inner.background.signal.raise();
         }
@@ -161,7 +162,7 @@ impl<D: Disk> Store<D> {
         };
         if write.batch.span().is_some_and(|span| replica.state().coverage.contains(&span)) {
             Admission::Duplicate
-        } else if write.batch.version().0 < replica.fence().max(self.0.fence.get()) {
+        } else if write.batch.version().timestamp < replica.fence().max(self.0.fence.get()) {
             Admission::Refuse
         } else {
             Admission::Store

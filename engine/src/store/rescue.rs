@@ -82,13 +82,13 @@ impl<D: Disk> Store<D> {
         let mut select = |mut chunks: Vec<Chunk>| {
             let mut chunk = chunks.remove(0);
             has_superseded |= remove_superseded(&mut chunk, &is_backed_up);
-            chunk.rows.strip_versions(&((0, 0)..settled));
+            chunk.rows.strip_versions(&(Version::default()..settled));
             vec![chunk.rows]
         };
         if let Err(error) = self.copy_rows(&mut reader, &mut writer, &mut select).await {
             return writer.abandon().await.and(Err(error));
         }
-        let meta = writer.finish((0, 0), version_floor(&source.manifest.files)).await?;
+        let meta = writer.finish(Version::default(), version_floor(&source.manifest.files)).await?;
         if meta.is_some() {
             disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
         }
@@ -99,7 +99,7 @@ impl<D: Disk> Store<D> {
             (is_corrupt || has_superseded).then(|| (shard.path(file.id), file, extension))
         });
         self.quarantine(shard, &kept.collect::<Vec<_>>()).await?;
-        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
+        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &(Version::default()..settled)));
         Ok(Rescue { source, file, settled })
     }
 

@@ -207,7 +207,8 @@ impl<D: Disk> Store<D> {
             Addition::Write(version, file) => {
                 position.version = Some(version);
                 state.coverage.contains(&Span::restore(version))
-                    || file.is_some() && shard.replica().is_some_and(|replica| replica.fence() <= version.0)
+                    || file.is_some()
+                        && shard.replica().is_some_and(|replica| replica.fence() <= version.timestamp)
             }
             _ => position.adapt_to(&state),
         };
@@ -280,7 +281,7 @@ impl<D: Disk> Store<D> {
     async fn upload_entry(&self, shard: &Shard<D>, id: u64) -> Result<FileEntry> {
         let reader = TsmReader::open(&self.0.disk, &shard.incoming_path(id), BlockCache::new(0)).await?;
         // Keep any row versions in the file, because the sender has no other record of them.
-        Ok(manifest_entry(id, LEVEL_FULL, reader.meta(), &((0, 0)..(0, 0))))
+        Ok(manifest_entry(id, LEVEL_FULL, reader.meta(), &(Version::default()..Version::default())))
     }
 
     pub(super) async fn install_entry(

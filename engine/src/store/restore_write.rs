@@ -50,6 +50,6 @@ impl<D: Disk> Store<D> {
         let meta = writer.finish(version, version).await?;
         let meta = meta.ok_or_else(|| Error::Invalid("the uploaded files have no rows".to_owned()))?;
         disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
-        Ok(manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..version)))
+        Ok(manifest_entry(id, LEVEL_SNAPSHOT, &meta, &(Version::default()..version)))
     }
 }

@@ -51,23 +51,26 @@ impl<D: Disk> Store<D> {
         let mut sources: Vec<Source> = Vec::new();
         for donor in donors {
             let is_stale = differences(&state, &local, donor).is_err();
-            if is_stale && donor.watermark.0 > state.watermark {
+            if is_stale && donor.watermark.timestamp > state.watermark {
                 return Err(refusal("it has writes that the local replica has lost"));
             }
             sources.push(Source { manifest: donor.clone(), is_stale });
         }
         // Any replica may have dropped the versions below its own watermark.
-        let settled = donors.iter().map(|donor| donor.watermark).fold((state.watermark, 0), Version::max);
+        let settled =
+            donors.iter().map(|donor| donor.watermark).fold(Version::new(state.watermark, 0), Version::max);
         // A stale donor may have missed deletes whose tombstones are gone. Its older rows would undo them.
         let may_lack_deletes = |source: &Source| {
-            source.is_stale && last_delete > (0, 0) && source.manifest.watermark.0 <= last_delete.0
+            source.is_stale
+                && last_delete > Version::default()
+                && source.manifest.watermark.timestamp <= last_delete.timestamp
         };
         let is_cut: Vec<bool> = sources.iter().map(may_lack_deletes).collect();
         for source in sources.iter_mut().filter(|source| may_lack_deletes(source)) {
-            keep_rows_from(&mut source.manifest, settled.0.min(last_delete.0 + 1), Some(0));
+            keep_rows_from(&mut source.manifest, settled.timestamp.min(last_delete.timestamp + 1), Some(0));
         }
         // One donor's watermark may have passed a delete that another donor lacks.
-        let deletes = recent_deletes(&local, (state.watermark, 0));
+        let deletes = recent_deletes(&local, Version::new(state.watermark, 0));
         let union = self.write_union(shard, &file_set, &sources, &deletes, id, settled).await?;
 
         let is_corrupt =

@@ -88,10 +88,10 @@ impl<D: Disk> Store<D> {
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
         let (local_only, source_only) = match differences(&state, &local, source) {
             // The source is stale, which its reported state does not always show.
-            Err(_) if state.is_corrupt && source.watermark.0 <= state.watermark => return Ok(None),
+            Err(_) if state.is_corrupt && source.watermark.timestamp <= state.watermark => return Ok(None),
             differences => differences?,
         };
-        let settled = source.watermark.max((state.watermark, 0));
+        let settled = source.watermark.max(Version::new(state.watermark, 0));
         let sources = [Source { manifest: source.clone(), is_stale: false }];
         let deletes = [recent_deletes(&local, settled), recent_deletes(source, settled)].concat();
         let union = self.write_union(shard, &file_set, &sources, &deletes, id, settled).await?;
@@ -147,7 +147,7 @@ impl<D: Disk> Store<D> {
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
         let mut has_doubtful_loser = vec![false; replicas.len()];
         let mut select = |mut chunks: Vec<Chunk>| -> Vec<Rows> {
-            chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&((0, 0)..settled)));
+            chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&(Version::default()..settled)));
             let mut winners = Vec::new();
             for (replica, flag) in has_doubtful_loser.iter_mut().enumerate() {
                 let outcome = resolve(&chunks, &replicas, replica);
@@ -162,11 +162,11 @@ impl<D: Disk> Store<D> {
             return writer.abandon().await.and(Err(error));
         }
         let newest = files().filter_map(|file| file.versions).map(|(_, max)| max).max().unwrap_or_default();
-        let meta = writer.finish((0, 0), newest).await?;
+        let meta = writer.finish(Version::default(), newest).await?;
         if meta.is_some() {
             inner.disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
         }
-        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
+        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &(Version::default()..settled)));
         let gaps = reader.0.iter().map(|content| content.gaps().to_vec()).collect();
         Ok(Union { file, gaps, has_doubtful_loser })
     }
@@ -264,7 +264,7 @@ pub(super) fn differences(
 ) -> Result<(Coverage, Coverage)> {
     let saved = local.coverage.as_ref().zip(source.coverage.as_ref());
     let (local_saved, source_saved) = saved.ok_or_else(|| refusal("it has no coverage"))?;
-    let source_state = ReplicaState::from_saved(source.watermark.0, source_saved);
+    let source_state = ReplicaState::from_saved(source.watermark.timestamp, source_saved);
     if state.is_stale(source_state.watermark, source_saved)
         || source_state.is_stale(state.watermark, local_saved)
         || state.conflicts_with(&source_saved.coverage)
@@ -277,8 +277,10 @@ pub(super) fn differences(
 
 /// Returns whether one of `gaps` may have held rows of `batches`.
 fn may_hide(gaps: &[Gap], batches: &Coverage, settled: Version) -> bool {
-    let first = batches.spans().iter().map(|span| span.start.max(settled.0)).min();
-    gaps.iter().filter_map(|gap| gap.file.versions.zip(first)).any(|((_, newest), first)| newest.0 >= first)
+    let first = batches.spans().iter().map(|span| span.start.max(settled.timestamp)).min();
+    gaps.iter()
+        .filter_map(|gap| gap.file.versions.zip(first))
+        .any(|((_, newest), first)| newest.timestamp >= first)
 }
 
 /// Returns the deletes of a replica that another one may lack, and that late batches must be checked against.

@@ -48,7 +48,7 @@ impl<D: Disk> Store<D> {
     /// since startup count as not yet arrived.
     fn watermark(&self, shard: &Shard<D>) -> Version {
         let is_complete = !self.has_peers() || !self.0.replay.unapplied.borrow().is_pending;
-        if is_complete { (shard.watermark(), 0) } else { (0, 0) }
+        if is_complete { Version::new(shard.watermark(), 0) } else { Version::default() }
     }
 
     /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
@@ -97,7 +97,8 @@ impl<D: Disk> Store<D> {
     ) {
         if let Some(replica) = shard.replica() {
             // `settled` is infinite if the node had no peers when it began to write the files.
-            manifest.watermark = manifest.watermark.max(settled.min((replica.state().watermark, 0)));
+            manifest.watermark =
+                manifest.watermark.max(settled.min(Version::new(replica.state().watermark, 0)));
             replica.save_to(manifest, has_sealed_rows);
         }
     }
@@ -196,6 +197,6 @@ impl<D: Disk> Shard<D> {
         for row in batch.rows().filter(|row| survives(row.series, row.timestamp)) {
             builder.add_row(row.series, row.layout, row.timestamp, row.values);
         }
-        builder.finish(version.0, version.1)
+        builder.finish(version.timestamp, version.issuer)
     }
 }

@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
     use crate::codec::CompressionTier;
-    use crate::data::{Column, ColumnData};
+    use crate::data::{Column, ColumnData, Version};
     use crate::disk::sim::SimDisk;
     use crate::error::Error;
     use crate::tsm::{BlockCache, TsmWriter};
@@ -113,7 +113,7 @@ mod tests {
             let column = Column { data: ColumnData::Integer(vec![7]), present: None };
             writer.write_rows(&[5], &[(field, &column)]).await?;
         }
-        writer.finish((1, 1), (1, 1)).await?;
+        writer.finish(Version::new(1, 1), Version::new(1, 1)).await?;
         TsmReader::open(disk, path, BlockCache::new(1 << 20)).await
     }
 

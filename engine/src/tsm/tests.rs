@@ -11,7 +11,7 @@ use tidemark_model::{FieldType, TimeRange, Value, series_key};
 use super::*;
 use crate::Error;
 use crate::codec::CompressionTier;
-use crate::data::{Column, ColumnData};
+use crate::data::{Column, ColumnData, Version};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 
@@ -58,7 +58,7 @@ async fn write_with(mut writer: TsmWriter<SimDisk>, model: &Model) -> FileMeta {
         writer.write_rows(&times, &columns).await.expect("failed to write the file");
     }
     writer
-        .finish((1, 1), (9, 2))
+        .finish(Version::new(1, 1), Version::new(9, 2))
         .await
         .expect("failed to finish the file")
         .expect("file is unexpectedly empty")
@@ -192,7 +192,7 @@ async fn write_long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
         writer.write_rows(&times, &[(field, &column)]).await.expect("failed to write the file");
     }
     let meta = writer
-        .finish((0, 0), (0, 0))
+        .finish(Version::default(), Version::default())
         .await
         .expect("failed to finish the file")
         .expect("file is unexpectedly empty");
@@ -553,7 +553,7 @@ fn copied_blocks_have_their_field_ids_remapped() {
                 writer.copy_block_bytes(&reader, block, data).await.expect("failed to copy a block");
             }
         }
-        writer.finish((0, 0), (0, 0)).await.expect("failed to finish the file");
+        writer.finish(Version::default(), Version::default()).await.expect("failed to finish the file");
         let copy = open(&disk, "data/2.tsm").await;
         copy.verify().await.expect("file failed verification");
         let mut read = read_all(&copy).await.expect("failed to read the file");
@@ -580,7 +580,7 @@ fn out_of_order_writes_are_rejected() {
         assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
         let writer =
             TsmWriter::create(&disk, PATH, CompressionTier::Hot).await.expect("failed to create the file");
-        assert_eq!(writer.finish((0, 0), (0, 0)).await, Ok(None));
+        assert_eq!(writer.finish(Version::default(), Version::default()).await, Ok(None));
         assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
     });
 }
@@ -611,7 +611,7 @@ fn power_loss_never_leaves_a_partial_file() {
                     return;
                 }
             }
-            let _ = writer.finish((1, 1), (2, 2)).await;
+            let _ = writer.finish(Version::new(1, 1), Version::new(2, 2)).await;
         });
         let disk = disk.crash();
         block_on(async {

@@ -77,7 +77,7 @@ pub fn field_type(kind: u8) -> FieldType {
 }
 
 pub fn batch(points: &[&Point], version: u64) -> Batch {
-    versioned_batch(points, (version, 1))
+    versioned_batch(points, Version::new(version, 1))
 }
 
 pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
@@ -100,7 +100,7 @@ pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
         }
         builder.add_row(series, layout, point.time, &values);
     }
-    builder.finish(version.0, version.1)
+    builder.finish(version.timestamp, version.issuer)
 }
 
 pub fn shard_writes(points: &[Point], version: u64) -> Vec<ShardWrite> {

@@ -3,7 +3,7 @@
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::Column;
+use tidemark_engine::data::{Column, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{ColumnSelection, FileMeta, TsmReader, TsmWriter};
@@ -87,7 +87,11 @@ pub fn write(disk: &SimDisk, tier: CompressionTier) -> FileMeta {
                 .collect();
             writer.write_rows(&times, &columns).await.expect("write failed");
         }
-        writer.finish((7, 1), (9, 2)).await.expect("failed to finish file").expect("file is empty")
+        writer
+            .finish(Version::new(7, 1), Version::new(9, 2))
+            .await
+            .expect("failed to finish file")
+            .expect("file is empty")
     })
 }
 

@@ -62,6 +62,7 @@ mod tests {
     use super::super::owners::tests::{add_node, cluster, owners};
     use super::*;
     use crate::Command;
+    use tidemark_engine::data::Version;
 
     fn abandon(
         meta: &mut ClusterMeta,
@@ -70,7 +71,8 @@ mod tests {
         accepted_index: u64,
     ) -> Result<usize, MetaError> {
         let (id, successors) = (NodeId(id), vec![NodeId(successor)]);
-        let command = Command::AbandonNode { id, accepted_index, successors, version: (7, 1), now: 9 };
+        let command =
+            Command::AbandonNode { id, accepted_index, successors, version: Version::new(7, 1), now: 9 };
         apply(meta, &command).map(|outcome| outcome.dropped_shards.len())
     }
 

@@ -91,6 +91,7 @@ pub(super) fn finish(
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::data::Version;
     use tidemark_model::TimeRange;
 
     use super::super::apply;
@@ -157,7 +158,7 @@ mod tests {
             pattern: None,
             fields: None,
         };
-        let delete = Command::StartDelete { version: (9, 2), coordinator: LEAVING, target };
+        let delete = Command::StartDelete { version: Version::new(9, 2), coordinator: LEAVING, target };
         let id = apply(&mut meta, &delete).expect("failed to start the delete").id;
         for applied_by in [vec![], vec![NodeId(1)]] {
             assert_eq!(apply(&mut meta, &removal), Err(MetaError::Conflict));

@@ -314,7 +314,7 @@ pub(crate) mod tests {
             pattern: None,
             fields: None,
         };
-        let start = Command::StartDelete { version: (9, 2), coordinator: NodeId(2), target };
+        let start = Command::StartDelete { version: Version::new(9, 2), coordinator: NodeId(2), target };
         let id = apply(&mut meta, &start).expect("failed to start the delete").id;
         let (mut acknowledged, remove) =
             (meta.clone(), Command::RemoveUnreachableNode { id: NodeId(2), now: 0 });
@@ -340,7 +340,7 @@ pub(crate) mod tests {
             pattern: None,
             fields: None,
         };
-        let (version, coordinator) = ((9, 1), NodeId(1));
+        let (version, coordinator) = (Version::new(9, 1), NodeId(1));
         let last_delete = |meta: &ClusterMeta, command| {
             let mut meta = meta.clone();
             apply(&mut meta, &command).ok()?;
@@ -355,13 +355,13 @@ pub(crate) mod tests {
             start(DeleteTarget { measurements: Some(Vec::new()), ..all.clone() }),
             start(DeleteTarget { time: TimeRange::new(1 << 60, 1 << 61), ..all.clone() }),
         ] {
-            assert_eq!(last_delete(&meta, command), Some((0, 0)));
+            assert_eq!(last_delete(&meta, command), Some(Version::default()));
         }
-        for (removed, expected) in [(2, Some((0, 0))), (1, None)] {
+        for (removed, expected) in [(2, Some(Version::default())), (1, None)] {
             let mut meta = meta.clone();
             assert!(apply(&mut meta, &Command::RemoveNode { id: NodeId(removed) }).is_ok());
             assert_eq!(last_delete(&meta, start(all.clone())), expected);
-            assert_eq!(last_delete(&meta, legacy.clone()), Some((0, 0)));
+            assert_eq!(last_delete(&meta, legacy.clone()), Some(Version::default()));
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_engine::data::{ShardGroupId, ShardId, Version};
 use tidemark_model::TimeRange;
 
 use super::access::policy_mut;
@@ -118,7 +118,7 @@ pub(super) fn place_shard_group(
         deleted_at: None,
         type_authority: plan.type_authority,
         shards: number_shards(plan.shards.clone(), last_shard + 1, epoch),
-        last_delete: (0, 0),
+        last_delete: Version::default(),
     }));
     meta.last_shard_group_id = id.0;
     meta.last_shard_id = last_shard + plan.shards.len() as u64;

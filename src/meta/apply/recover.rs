@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::data::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardId, Version};
 
 use super::access::{data_nodes, for_each_live_group};
 use super::{apply, losses};
@@ -42,7 +42,7 @@ pub(crate) fn recover(
     let removed = Vec::from_iter(former.nodes.iter().filter(|node| !staying.contains(&node.id)).cloned());
     for id in removed.iter().map(|node| node.id) {
         let successors = data_nodes(&meta).into_iter().filter(|node| staying.contains(node)).collect();
-        let version = (now as u64, survivor.0);
+        let version = Version::new(now as u64, survivor.0);
         apply(&mut meta, &Command::AbandonNode { id, accepted_index: u64::MAX, successors, version, now })?;
     }
     // The lost majority may have acknowledged any of these, so all are completed.

@@ -59,7 +59,10 @@ fn unrecorded(meta: &ClusterMeta) -> Vec<Removal> {
         return Vec::new();
     };
     let used = policies(meta).filter(|(database, _)| meta.has_query_using(database));
-    used.map(|(database, policy)| of_drop(database, policy, TimeRange::new(i64::MIN, end), (1, 0))).collect()
+    used.map(|(database, policy)| {
+        of_drop(database, policy, TimeRange::new(i64::MIN, end), Version::new(1, 0))
+    })
+    .collect()
 }
 
 /// Returns the points that `command` removes if it succeeds.
@@ -113,7 +116,7 @@ pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
         if group.last_delete == version {
             let previous =
                 before.removals.iter().rfind(|removal| removal.is_delete_in(&before, &database, group));
-            Arc::make_mut(group).last_delete = previous.map_or((0, 0), |removal| removal.version);
+            Arc::make_mut(group).last_delete = previous.map_or(Version::default(), |removal| removal.version);
         }
     });
 }
@@ -262,7 +265,7 @@ mod tests {
             pattern: None,
             fields: None,
         };
-        Command::StartDelete { version: (at.into(), 1), coordinator: NodeId(1), target }
+        Command::StartDelete { version: Version::new(at.into(), 1), coordinator: NodeId(1), target }
     }
 
     #[test]
@@ -284,11 +287,12 @@ mod tests {
             let command = delete(&meta, name, at);
             run(&mut meta, command);
         }
-        let versions = |meta: &ClusterMeta| Vec::from_iter(meta.removals.iter().map(|found| found.version.0));
+        let versions =
+            |meta: &ClusterMeta| Vec::from_iter(meta.removals.iter().map(|found| found.version.timestamp));
         assert_eq!(versions(&meta), [1, 2]);
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta.clone()));
         let drop = |name: &str, at| Command::Drop {
-            version: (at, 1),
+            version: Version::new(at, 1),
             target: DropTarget::Database { name: name.to_owned() },
         };
         run(&mut meta, drop("source", 3));
@@ -333,7 +337,10 @@ mod tests {
             run(&mut meta, command);
         }
         let oldest = &meta.removals[0];
-        assert_eq!((oldest.time, oldest.version, &oldest.measurement), (TimeRange::new(0, 3), (2, 1), &None));
+        assert_eq!(
+            (oldest.time, oldest.version, &oldest.measurement),
+            (TimeRange::new(0, 3), Version::new(2, 1), &None)
+        );
         assert_eq!(meta.removals.len(), REMOVALS_MAX);
     }
 }

@@ -167,13 +167,13 @@ mod tests {
     #[test]
     fn renamed_shards_expect_only_their_own_deletes() {
         let mut meta = cluster();
-        for command in [delete(&meta, "a", (1, 1)), delete(&meta, "b", (2, 1))] {
+        for command in [delete(&meta, "a", Version::new(1, 1)), delete(&meta, "b", Version::new(2, 1))] {
             run(&mut meta, &command);
         }
         run(&mut meta, &Command::DropDatabase { name: "b".into() });
         run_rename(&mut meta, name("a", None), "b");
         run_rename(&mut meta, name("b", Some("r")), "t");
-        for (policy, expected) in [("t", vec![(1, 1)]), ("s", Vec::new())] {
+        for (policy, expected) in [("t", vec![Version::new(1, 1)]), ("s", Vec::new())] {
             let group = meta.retention_policy("b", policy).and_then(|it| it.group_at(0)).expect("no group");
             assert_eq!(meta.deletes_of("b", group, group.shards[0].id, 0).1, expected, "{policy}");
         }
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn delete_fails_if_its_name_was_given_to_another_object() {
         let mut meta = cluster();
-        let outdated = delete(&meta, "a", (1, 1));
+        let outdated = delete(&meta, "a", Version::new(1, 1));
         run_rename(&mut meta, name("a", Some("r")), "t");
         run_rename(&mut meta, name("a", Some("s")), "r");
         assert_eq!(apply(&mut meta, &outdated), Err(MetaError::NameChanged("a.r".into())));

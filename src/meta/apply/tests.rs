@@ -271,7 +271,9 @@ fn delete_is_pending_until_every_owner_has_applied_it() {
             pattern: None,
             fields: None,
         };
-        apply(meta, &Command::StartDelete { version: (7, 2), coordinator: NodeId(2), target }).unwrap().id
+        apply(meta, &Command::StartDelete { version: Version::new(7, 2), coordinator: NodeId(2), target })
+            .unwrap()
+            .id
     };
     let id = start(&mut meta, TimeRange::new(i64::MAX / 2, i64::MAX));
     assert_eq!(meta.pending_deletes[0].remaining, [], "no node has data in that range");

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::data::{NodeId, ShardGroupId};
+use tidemark_engine::data::{NodeId, ShardGroupId, Version};
 
 use crate::{ClusterMeta, SCHEMA_CHANGES_LEVEL};
 
@@ -25,7 +25,7 @@ pub(super) fn record_applied(meta: &mut ClusterMeta, id: u64, nodes: &[NodeId]) 
     };
     for node in nodes.iter().filter(|node| delete.remaining.contains(node)) {
         let last = meta.last_type_resets.entry(*node).or_default();
-        *last = delete.version.0.max(*last);
+        *last = delete.version.timestamp.max(*last);
     }
 }
 
@@ -35,7 +35,8 @@ pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
         return;
     }
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-    let groups = policies.flat_map(|policy| policy.live_groups()).filter(|it| it.last_delete != (0, 0));
+    let groups =
+        policies.flat_map(|policy| policy.live_groups()).filter(|it| it.last_delete != Version::default());
     Arc::make_mut(&mut meta.unconfirmed_types).extend(groups.map(|group| (node, group.id)));
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::data::binary::{BinaryCodec, Malformed};
-use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 
 use super::super::data::*;
 use super::super::shard_group::assign_slots;
@@ -43,7 +43,14 @@ fn take_list<T>(
 fn take_delete(bytes: &mut &[u8]) -> Result<PendingDelete, Malformed> {
     let (id, target) = BinaryCodec::take(bytes)?;
     let (coordinator, remaining) = (NodeId(1), vec![NodeId(1)]);
-    Ok(PendingDelete { id, version: (0, 0), coordinator, target, remaining, is_acknowledged: false })
+    Ok(PendingDelete {
+        id,
+        version: Version::default(),
+        coordinator,
+        target,
+        remaining,
+        is_acknowledged: false,
+    })
 }
 
 fn take_database(bytes: &mut &[u8]) -> Result<Arc<DatabaseInfo>, Malformed> {
@@ -77,12 +84,20 @@ fn take_group(bytes: &mut &[u8]) -> Result<Arc<ShardGroupInfo>, Malformed> {
     let type_authority = placement.iter().flatten().next().copied().unwrap_or_default();
     let owners = assign_slots(placement, |count| id.0.wrapping_mul(count));
     let shards = ids.into_iter().zip(owners).map(|(id, owners)| ShardInfo { id, epoch: 0, owners }).collect();
-    Ok(Arc::new(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards, last_delete: (0, 0) }))
+    Ok(Arc::new(ShardGroupInfo {
+        id,
+        start,
+        end,
+        deleted_at,
+        type_authority,
+        shards,
+        last_delete: Version::default(),
+    }))
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::data::DatabaseId;
+    use tidemark_engine::data::{DatabaseId, Version};
     use tidemark_model::TimeRange;
 
     use super::super::super::apply::apply;
@@ -197,7 +212,8 @@ mod tests {
             pattern: None,
             fields: None,
         };
-        let expected = Command::LegacyStartDelete { version: (0, 0), coordinator: NodeId(1), target };
+        let expected =
+            Command::LegacyStartDelete { version: Version::default(), coordinator: NodeId(1), target };
         assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(expected));
     }
 

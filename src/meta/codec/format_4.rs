@@ -185,7 +185,7 @@ impl Additions {
                 .iter()
                 .map(|info| ((info.incarnation, info.feature_level), info.superseded.clone()))
                 .collect(),
-            last_deletes: last_deletes.filter(|(_, version)| *version != (0, 0)).collect(),
+            last_deletes: last_deletes.filter(|(_, version)| *version != Version::default()).collect(),
             losses: Arc::clone(&meta.losses),
             removals: Arc::clone(&meta.removals),
             replica_ranges: meta.continuous_query_runs.iter().map(|run| run.replica_ranges.clone()).collect(),

@@ -7,8 +7,8 @@ mod format_2;
 mod format_4;
 
 use hashbrown::HashSet;
-use tidemark_engine::data::NodeId;
 use tidemark_engine::data::binary::{self, BinaryCodec, take_byte};
+use tidemark_engine::data::{NodeId, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use self::format_4::Additions;
@@ -247,7 +247,7 @@ macro_rules! binary_command {
                     })*
                     // Legacy encodings from releases without clustering.
                     20 => Command::LegacyStartDelete {
-                        version: (0, 0),
+                        version: Version::default(),
                         coordinator: NodeId(1),
                         target: BinaryCodec::take(bytes)?,
                     },
@@ -415,7 +415,7 @@ pub(super) mod tests {
                 destinations: vec![string("udp://h:1")],
             },
             Command::StartDelete {
-                version: (0, 0),
+                version: Version::default(),
                 coordinator: NodeId(1),
                 target: DeleteTarget {
                     database: DatabaseId(2),
@@ -467,14 +467,14 @@ pub(super) mod tests {
             name: "cq".to_owned(),
             last_run: 60,
             recompute: Vec::new(),
-            replica_ranges: vec![(TimeRange::new(0, 10), (7, 1))],
+            replica_ranges: vec![(TimeRange::new(0, 10), Version::new(7, 1))],
             error: String::new(),
             rewind: None,
             catch_up: None,
         };
         let rewind =
             Some(crate::Rewind { last_run: 90, expired_before: 7, released: vec![TimeRange::new(60, 70)] });
-        let drop = |target| Command::Drop { version: (9, 1), target };
+        let drop = |target| Command::Drop { version: Version::new(9, 1), target };
         let (database, name, query) = ("db".to_owned(), "new".to_owned(), "SELECT".to_owned());
         let restored = crate::RestoredQuery {
             database: database.clone(),
@@ -494,7 +494,7 @@ pub(super) mod tests {
             drop(DropTarget::Shard { id: ShardId(99), now: 9 }),
             // Create the deleted shard group again.
             commands()[4].clone(),
-            Command::StartDelete { version: (8, 1), coordinator, target },
+            Command::StartDelete { version: Version::new(8, 1), coordinator, target },
             Command::ReportLoss { node, cause, shards, now: 9 },
         ];
         for command in commands().iter().chain(&added) {
@@ -503,7 +503,10 @@ pub(super) mod tests {
         }
         (meta.feature_level, meta.members[0].incarnation, meta.members[0].feature_level) = (1, 2, 3);
         assert_eq!(meta.continuous_query_runs[0].rewind, rewind);
-        assert!(meta.losses.count() == 1 && meta.live_shards().all(|(group, _)| group.last_delete == (8, 1)));
+        assert!(
+            meta.losses.count() == 1
+                && meta.live_shards().all(|(group, _)| group.last_delete == Version::new(8, 1))
+        );
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
     }
 

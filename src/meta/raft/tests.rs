@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::data::DatabaseId;
+use tidemark_engine::data::{DatabaseId, Version};
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
 use tidemark_model::TimeRange;
 use tidemark_runtime::LocalFuture;
@@ -124,7 +124,7 @@ fn marked_command(marker: &str) -> Command {
         pattern: None,
         fields: None,
     };
-    Command::StartDelete { version: (1, 1), coordinator: NodeId(1), target }
+    Command::StartDelete { version: Version::new(1, 1), coordinator: NodeId(1), target }
 }
 
 impl World {

@@ -73,7 +73,7 @@ impl Clock {
     pub(crate) fn next(&self, monotonic_ns: u64) -> Version {
         let timestamp = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
         self.shared.last_issued.set(self.core, timestamp);
-        (timestamp, (self.core as u64) << NODE_BITS | self.node)
+        Version::new(timestamp, (self.core as u64) << NODE_BITS | self.node)
     }
 
     /// Returns whether `timestamp` is further ahead than a right clock could be.
@@ -155,19 +155,19 @@ mod tests {
         let [core_0, core_1] = [0, 1].map(|core| Clock::new(shared.clone(), core, 7, 1_000, 10));
         core_0.observe(1_000, 10);
         let first = core_0.next(20);
-        assert!(first.0 > 1_000);
+        assert!(first.timestamp > 1_000);
         assert!(core_1.next(21) > first && core_0.next(21) > first);
         // A timestamp from a node that is ahead advances all cores.
         core_1.observe(5_000, 30);
         let later = core_0.next(31);
-        assert!(later.0 > 5_000 && core_0.next(31) > later && core_1.next(32) > later);
+        assert!(later.timestamp > 5_000 && core_0.next(31) > later && core_1.next(32) > later);
         // An older timestamp has no effect.
         core_0.observe(2_000, 40);
-        assert_eq!(core_0.next(40).0, 5_001 + 10);
+        assert_eq!(core_0.next(40).timestamp, 5_001 + 10);
         // After a restart with an earlier wall clock, the node catches up by observing the versions in its
         // WALs.
         let [core_0, core_1] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
-        core_0.observe(later.0, 5);
+        core_0.observe(later.timestamp, 5);
         assert!(core_0.next(5) > later);
         assert!(core_1.next(5) < later, "separate nodes do not share a clock");
     }
@@ -177,7 +177,7 @@ mod tests {
         let shared = SharedClock::new(3);
         let clocks = [0, 1, 2].map(|core| Clock::new(shared.clone(), core, 1, 1_000, 0));
         let issued: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
-        assert!(issued.is_sorted_by(|earlier, later| earlier.0 < later.0), "{issued:?}");
+        assert!(issued.is_sorted_by(|earlier, later| earlier.timestamp < later.timestamp), "{issued:?}");
         assert!(issued.into_iter().all(|(_, issuer)| issuer & ((1 << NODE_BITS) - 1) == 1));
     }
 

@@ -258,7 +258,7 @@ impl Cores {
     /// Records the HLC timestamp at which this run of the node started, which separates its versions from
     /// those issued before the restart. One core calls this for the whole node.
     pub(crate) fn record_start(&self) {
-        self.0.gauges.start_timestamp.set(0, self.next_version().0);
+        self.0.gauges.start_timestamp.set(0, self.next_version().timestamp);
     }
 
     /// Returns the highest HLC timestamp up to which any node has asked for this node's promise.

@@ -29,7 +29,7 @@ struct Inner {
 impl InFlightWrites {
     /// Marks a version as in flight to `node` until the guard is dropped. Call this without yielding after
     /// the version is issued, or the node's promise could pass it.
-    pub(crate) fn begin(&self, node: NodeId, (timestamp, _): Version) -> InFlightGuard {
+    pub(crate) fn begin(&self, node: NodeId, Version { timestamp, .. }: Version) -> InFlightGuard {
         let entry = (timestamp, self.0.next_id.replace(self.0.next_id.get() + 1));
         self.0.timestamps.borrow_mut().entry(node).or_default().insert(entry);
         InFlightGuard { tracker: self.clone(), node, entry }

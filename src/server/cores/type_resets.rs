@@ -49,7 +49,7 @@ impl Cores {
         let meta = self.view().current();
         let delete = meta.pending_deletes.iter().find(|delete| delete.version == version);
         if delete.is_some_and(|it| meta.tracks_type_reset(it)) && self.lost_type_reset().is_none() {
-            self.save_type_reset(version.0).await;
+            self.save_type_reset(version.timestamp).await;
         }
     }
 

@@ -14,7 +14,7 @@ pub(super) async fn collect(cores: &Cores) -> NodeStats {
     let tagged = collect_tagged(cores).await;
     let samples = cores.history(i64::MAX).await.unwrap_or_default().samples;
     let (meta, progress) = (cores.view().current(), cores.cluster_progress());
-    let lags: Vec<_> = progress.lags_ns(cores.next_version().0).collect();
+    let lags: Vec<_> = progress.lags_ns(cores.next_version().timestamp).collect();
     let peer = |id| PeerStats {
         id,
         is_reachable: progress.is_reachable(id),

@@ -113,7 +113,7 @@ mod tests {
             let own = meta.databases[0].id;
             meta.pending_deletes.extend(are_own.iter().map(|is_own| PendingDelete {
                 id: 1,
-                version: (1, 1),
+                version: Version::new(1, 1),
                 coordinator: node,
                 target: DeleteTarget {
                     database: if *is_own { own } else { DatabaseId(u64::MAX) },

@@ -31,7 +31,7 @@ impl OwnWrites {
         }
         let (mut lags, yield_budget) = (BTreeMap::new(), YieldBudget::new());
         for core in cores.lagging().cores_with_records() {
-            let until = self.until.get().unwrap_or_else(|| cores.next_version().0);
+            let until = self.until.get().unwrap_or_else(|| cores.next_version().timestamp);
             self.until.set(Some(until));
             for (replica, lag) in cores.lagging().list(core, until) {
                 lags.entry(replica).and_modify(|worst| *worst = lag.max(*worst)).or_insert(lag);

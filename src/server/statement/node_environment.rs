@@ -103,7 +103,7 @@ impl Environment for NodeEnvironment {
         let (progress, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
         let unreachable =
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
-        let lag_ns = progress.lags_ns(self.cores.next_version().0).collect();
+        let lag_ns = progress.lags_ns(self.cores.next_version().timestamp).collect();
         let meta = self.meta();
         let replicas =
             meta.live_shards().flat_map(|(_, shard)| shard.serving_replicas().map(move |node| (shard, node)));

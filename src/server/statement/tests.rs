@@ -79,7 +79,7 @@ impl Environment for Server {
     }
 
     fn next_version(&self) -> tidemark_engine::data::Version {
-        (1, 1)
+        tidemark_engine::data::Version::new(1, 1)
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {

@@ -195,7 +195,7 @@ mod tests {
                 end: 1,
                 deleted_at: (!is_live).then_some(1),
                 type_authority: NodeId(1),
-                last_delete: (0, 0),
+                last_delete: Version::default(),
                 shards: shards.iter().map(shard).collect(),
             })
         };

@@ -425,7 +425,7 @@ impl<B: Backend> Writer<B> {
     ) -> Result<(), WriteError> {
         // A long body may outlast its first admission. The router must be emptied either way.
         let admitted = self.admit(request.consistency).await;
-        let (timestamp, issuer) = self.backend.next_write_version();
+        let Version { timestamp, issuer } = self.backend.next_write_version();
         let (batches, lines) = router.take_batches(timestamp, issuer);
         let batch_bytes = |routed: &RoutedBatch| {
             size_of::<RoutedBatch>() + routed.bytes() + size_of::<u32>() * routed.write.batch.row_count()

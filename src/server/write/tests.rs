@@ -106,7 +106,7 @@ impl Backend for FakeBackend {
             end: start + HOUR,
             deleted_at: None,
             type_authority: NodeId(1),
-            last_delete: (0, 0),
+            last_delete: Version::default(),
             shards: (0..4).map(shard).collect(),
         }));
         database.retention_policies[at] = Arc::new(updated_policy);

@@ -77,20 +77,21 @@ mod tests {
     fn a_range_keeps_its_newest_version() {
         let mut ranges = VersionedRanges::default();
         for (start, end, version) in [(0, 30, 1), (10, 20, 7), (10, 20, 2)] {
-            ranges.add(TimeRange::new(start, end), (version, 0));
+            ranges.add(TimeRange::new(start, end), Version::new(version, 0));
         }
-        ranges.remove(TimeRange::new(10, 40), |version| version < (5, 0));
-        assert_eq!(ranges.0, [(TimeRange::new(0, 10), (1, 0)), (TimeRange::new(10, 20), (7, 0))]);
+        ranges.remove(TimeRange::new(10, 40), |version| version < Version::new(5, 0));
+        assert_eq!(ranges.0, [(TimeRange::new(0, 10), Version::new(1, 0)), (TimeRange::new(10, 20), Version::new(7, 0))]);
     }
 
     #[test]
     fn merging_never_makes_a_row_newer() {
         let (mut ranges, rows) = (VersionedRanges::default(), (0..1_000).map(|at| (at * 10, at as u64 % 7)));
-        rows.clone().for_each(|(time, version)| ranges.add(TimeRange::new(time, time + 5), (version, 0)));
+        rows.clone()
+            .for_each(|(time, version)| ranges.add(TimeRange::new(time, time + 5), Version::new(version, 0)));
         assert_eq!(ranges.0.len(), RANGES_MAX);
         for (time, version) in rows {
             let found = ranges.0.iter().find(|(range, _)| range.contains(time));
-            assert!(found.is_some_and(|(_, recorded)| recorded.0 <= version), "{time}");
+            assert!(found.is_some_and(|(_, recorded)| recorded.timestamp <= version), "{time}");
         }
     }
 }

@@ -3,11 +3,11 @@
 //! A file needs its series in key order. The source mostly provides that order, but InfluxDB sorts `t=a!b`
 //! before `t=a`, and its keys may not be canonical. Out-of-order series go into another file.
 
-use smallvec::SmallVec;
-use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::Column;
-use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::tsm::{FieldId, TsmWriter};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::data::{Column, Version};
+use tidemark_engine::codec::CompressionTier;
+use smallvec::SmallVec;
 use tidemark_meta::data::shard_position;
 use tidemark_model::FieldType;
 
@@ -113,7 +113,13 @@ impl ShardWriters {
     async fn finish_file(&mut self, open_file: OpenFile) -> Result<()> {
         // Give the file no write versions, so that a point that the server already has takes precedence over
         // the uploaded one.
-        if open_file.writer.finish((0, 0), (0, 0)).await.map_err(to_message)?.is_some() {
+        if open_file
+            .writer
+            .finish(Version::default(), Version::default())
+            .await
+            .map_err(to_message)?
+            .is_some()
+        {
             self.finished_files.push(open_file.file);
         }
         Ok(())

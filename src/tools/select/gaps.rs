@@ -2,15 +2,15 @@
 //! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files, and
 //! so does a lost shard that this one has replaced.
 
+use tidemark_engine::tsm::{BlockCache, TsmReader};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::data::{ShardId, ShardRef, Version};
+use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::compact::file::file_name;
 use std::fs;
 
 use futures_lite::future::block_on;
-use tidemark_engine::compact::file::file_name;
-use tidemark_engine::compact::manifest::{FileEntry, Manifest};
-use tidemark_engine::compact::offline::compact_to_single_file;
-use tidemark_engine::data::{ShardId, ShardRef};
-use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use super::Selected;
 use crate::common::temp_dir::TempDir;
@@ -163,7 +163,7 @@ async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: Sha
             time_min: meta.min_time,
             time_max: meta.max_time,
             versions: None,
-            floor: (0, 0),
+            floor: Version::default(),
         });
         manifest.next_file += 1;
     }

@@ -132,7 +132,7 @@ async fn tsm_file(tier: CompressionTier) -> Vec<u8> {
         writer.write_rows(&times, &columns).await.expect("failed to write");
     }
     writer
-        .finish((1, 1), (1, 1))
+        .finish(Version::new(1, 1), Version::new(1, 1))
         .await
         .expect("failed to finish the TSM file")
         .expect("the TSM file has no rows");
@@ -155,7 +155,7 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         time_min: -1,
         time_max: 1 << 60,
         versions: None,
-        floor: (0, 0),
+        floor: Version::default(),
     };
     let predicate = Predicate {
         measurement: Some(b"cpu".to_vec()),
@@ -169,7 +169,7 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         files: vec![file(3), file(8)],
         tombstones: vec![(predicate, vec![3, 8])],
         replayed: vec![(0, 17), (4, 1)],
-        watermark: (5, 1),
+        watermark: Version::new(5, 1),
         coverage: Some(SavedCoverage {
             coverage: [Span::standalone((7, 1), b"delete")].into_iter().collect(),
             ..SavedCoverage::default()

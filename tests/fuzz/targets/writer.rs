@@ -67,7 +67,7 @@ fn metadata() -> ClusterMeta {
             end: (id as i64 + 1) * GROUP_NS,
             deleted_at: None,
             type_authority: NodeId(1),
-            last_delete: (0, 0),
+            last_delete: Version::default(),
             shards: vec![ShardInfo { id: ShardId(id), epoch: 0, owners: Vec::new() }],
         }));
     }

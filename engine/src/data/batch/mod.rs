@@ -169,24 +169,24 @@ impl Batch {
             });
             builder.add_row(series, layout, row.timestamp, row.values);
         }
-        let (hlc_timestamp, node) = self.version();
-        builder.finish(hlc_timestamp, node)
+        let Version { timestamp, issuer } = self.version();
+        builder.finish(timestamp, issuer)
     }
 
-    /// Returns the version, `(HLC timestamp, node ID)`. The higher version wins a conflict.
+    /// Returns the version. The higher version wins a conflict.
     pub fn version(&self) -> Version {
-        (le_u64(&self.bytes, 8), le_u64(&self.bytes, 16))
+        Version::new(le_u64(&self.bytes, 8), le_u64(&self.bytes, 16))
     }
 
     /// Sets the version. The batch must not have been stored or sent yet.
-    pub fn set_version(&mut self, (hlc_timestamp, node): Version) {
-        self.bytes[8..16].copy_from_slice(&hlc_timestamp.to_le_bytes());
-        self.bytes[16..24].copy_from_slice(&node.to_le_bytes());
+    pub fn set_version(&mut self, Version { timestamp, issuer }: Version) {
+        self.bytes[8..16].copy_from_slice(&timestamp.to_le_bytes());
+        self.bytes[16..24].copy_from_slice(&issuer.to_le_bytes());
     }
 
     /// Returns what this batch adds to a replica's coverage, or `None` if it belongs to no stream.
     pub fn span(&self) -> Option<Span> {
-        let (timestamp, issuer) = self.version();
+        let Version { timestamp, issuer } = self.version();
         let at = (trailer_length(&self.bytes) > 0).then(|| self.bytes.len() - TRAILER_BYTES)?;
         let stream = Stream { issuer, process: le_u64(&self.bytes, at) };
         Some(Span { stream, start: le_u64(&self.bytes, at + 8), end: timestamp.saturating_add(1) })
@@ -194,7 +194,7 @@ impl Batch {
 
     /// Sets the version and the stream to those of `span`. The batch must not have been stored or sent yet.
     pub fn set_span(&mut self, span: Span) {
-        self.set_version((span.end - 1, span.stream.issuer));
+        self.set_version(Version::new(span.end - 1, span.stream.issuer));
         self.bytes.truncate(self.bytes.len() - trailer_length(&self.bytes));
         self.bytes.reserve_exact(TRAILER_BYTES);
         self.bytes.extend_from_slice(&span.stream.process.to_le_bytes());
@@ -207,7 +207,7 @@ impl Batch {
     /// Reads the version of an encoded batch without validating it. Returns `None` if `bytes` is shorter than
     /// a header.
     pub fn peek_version(bytes: &[u8]) -> Option<Version> {
-        (bytes.len() >= HEADER_BYTES).then(|| (le_u64(bytes, 8), le_u64(bytes, 16)))
+        (bytes.len() >= HEADER_BYTES).then(|| Version::new(le_u64(bytes, 8), le_u64(bytes, 16)))
     }
 
     pub fn series_count(&self) -> usize {

@@ -26,7 +26,7 @@ fn sample() -> Batch {
 #[test]
 fn batch_round_trips() {
     let batch = Batch::from_bytes(sample().into_bytes()).expect("failed to parse the batch");
-    assert_eq!(batch.version(), (7, 1));
+    assert_eq!(batch.version(), Version::new(7, 1));
     let mut key = Vec::new();
     assert_eq!(batch.series().next(&mut key), Some(series_key::hash(b"cpu,host=a")));
     assert_eq!(key, b"cpu,host=a");

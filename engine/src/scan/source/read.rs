@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use tidemark_model::{FieldType, TimeRange};
 
 use super::{Block, BlockData, LimitHint, Source, Sources, UnreadBlock};
-use crate::data::{Column, Field, Rows, versions};
+use crate::data::{Column, Field, Rows, Version, versions};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::tsm::{ColumnSelection, FileColumn};
@@ -155,7 +155,9 @@ impl<D: Disk> Sources<D> {
         let mut rows =
             self.read(block, &[field_names, &versions::column_names_for(field_names)].concat()).await?;
         if let Source::File { file, .. } = &self.sources[block.source as usize] {
-            rows.set_version_floor(file.pinned.as_ref().map_or((0, 0), |shard_file| shard_file.entry.floor));
+            rows.set_version_floor(
+                file.pinned.as_ref().map_or(Version::default(), |shard_file| shard_file.entry.floor),
+            );
         }
         Ok(rows)
     }

@@ -6,7 +6,7 @@ use tidemark_model::{FieldType, SeriesKey, Value};
 
 use super::*;
 use crate::codec::CompressionTier;
-use crate::data::{BatchBuilder, Column};
+use crate::data::{BatchBuilder, Column, Version};
 use crate::disk::sim::SimDisk;
 use crate::scan::cursor::Cursor;
 use crate::task::set_preemption_check;
@@ -39,7 +39,7 @@ async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource
         let field = writer.intern_field(b"f", FieldType::Integer);
         writer.write_rows(&[number], &[(field, &column)]).await.expect("failed to write the file");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await.expect("failed to finish the file");
     let reader =
         TsmReader::open(disk, &path, BlockCache::new(1 << 20)).await.expect("failed to open the file");
     FileSource { reader, tombstones: None, pinned: None }

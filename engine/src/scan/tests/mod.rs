@@ -20,7 +20,7 @@ use super::source::{FileSource, FileTombstones};
 use super::*;
 use crate::codec::CompressionTier;
 use crate::compact::tombstone::{Predicate, Tombstone};
-use crate::data::{BatchBuilder, Column, ShardGroupId, ShardId, ShardRef, TagFilter, Window};
+use crate::data::{BatchBuilder, Column, ShardGroupId, ShardId, ShardRef, TagFilter, Version, Window};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::error::Error;
@@ -166,7 +166,7 @@ async fn write_file(
             writer.write_rows(&times, &columns).await.expect("failed to write the file");
         }
     }
-    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file")?;
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await.expect("failed to finish the file")?;
     Some(TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("failed to open the file"))
 }
 

@@ -1,6 +1,7 @@
 //! Compares partial aggregates, from both rows and block statistics, with a simple reference implementation.
 
 use super::*;
+use crate::data::Version;
 use crate::scan::summary::Summary;
 
 const KINDS: [PartialKind; 6] = [
@@ -198,7 +199,7 @@ async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
         let columns: Vec<_> = fields.into_iter().zip(&columns).collect();
         writer.write_rows(&times, &columns).await.expect("failed to write the file");
     }
-    writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");
+    writer.finish(Version::new(1, 1), Version::new(1, 1)).await.expect("failed to finish the file");
     disk
 }
 

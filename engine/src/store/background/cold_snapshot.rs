@@ -12,6 +12,7 @@ use super::manifest_entry;
 use crate::codec::CompressionTier;
 use crate::compact::merge::VersionFilter;
 use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
+use crate::data::Version;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
@@ -59,7 +60,7 @@ impl<D: Disk> Store<D> {
         let Some(sealed) = sealed else { return self.snapshot(shard).await };
         let mut manifest = (*file_set.manifest).clone();
         let id = self.allocate_file_id(shard, &mut manifest);
-        let omitted_versions = (0, 0)..self.settled_version(shard, false);
+        let omitted_versions = Version::default()..self.settled_version(shard, false);
         let (path, filter) = (shard.path(id), VersionFilter::All(omitted_versions.clone()));
         let started = self.start_merge(&path, &file_set.files, &file_set, filter, CompressionTier::Hot).await;
         let mut merge = match started {

@@ -125,7 +125,7 @@ impl<D: Disk> Store<D> {
                 let (shard, kind, body) = entry.parts();
                 inner.stats.borrow_mut().wal_entries_replayed += 1;
                 if let Entry::Write { batch, .. } = entry {
-                    let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
+                    let hlc = Batch::peek_version(batch).map_or(0, |version| version.timestamp);
                     inner.replay.max_hlc.set(inner.replay.max_hlc.get().max(hlc));
                 }
                 match (inner.options.placement)(shard) {
@@ -214,7 +214,7 @@ impl<D: Disk> Store<D> {
                 // cache rejects now was also rejected originally, and was never acknowledged.
                 let span = shard.replica().map(|replica| replica.span_of(&batch));
                 let batch = match span.is_some_and(|span| shard.has_settled(&span)) {
-                    true => BatchBuilder::new().finish(batch.version().0, batch.version().1),
+                    true => BatchBuilder::new().finish(batch.version().timestamp, batch.version().issuer),
                     false => shard.without_deleted(batch),
                 };
                 shard.record_coverage(span, shard.insert(&batch, wal_id, sequence).0);

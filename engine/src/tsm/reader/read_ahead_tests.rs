@@ -7,7 +7,7 @@ use tidemark_model::{FieldType, TimeRange};
 
 use super::{TsmFile, TsmReader};
 use crate::codec::CompressionTier;
-use crate::data::{Column, ColumnData, TagFilter};
+use crate::data::{Column, ColumnData, TagFilter, Version};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::error::{Error, Result};
@@ -46,7 +46,7 @@ impl Shard {
                 });
                 block_on(writer.write_rows(&times, &columns.each_ref().map(|(id, column)| (*id, column))))?;
             }
-            block_on(writer.finish((1, 1), (1, 1)))?;
+            block_on(writer.finish(Version::new(1, 1), Version::new(1, 1)))?;
         }
         Ok(Self { disk, paths, files: Vec::new() })
     }

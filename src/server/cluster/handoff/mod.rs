@@ -154,7 +154,7 @@ impl HintContext {
             }),
             record_dropped: {
                 let cores = cores.clone();
-                Rc::new(move |node| _ = cores.lagging().record_unhinted(node, cores.next_version().0))
+                Rc::new(move |node| _ = cores.lagging().record_unhinted(node, cores.next_version().timestamp))
             },
             report_loss: Rc::new(move |node, shards| {
                 let report = loss_cores.start_loss_report(node, LossCause::DroppedHints, shards);
@@ -163,7 +163,7 @@ impl HintContext {
             // Versions lag behind the time of day if the nodes started with slow clocks.
             expiry_time: {
                 let cores = cores.clone();
-                Rc::new(move || cores.now().possible.earliest.min(cores.next_version().0 as i64))
+                Rc::new(move || cores.now().possible.earliest.min(cores.next_version().timestamp as i64))
             },
             stale_replicas: Rc::new(move || {
                 let progress = progress_cores.cluster_progress();

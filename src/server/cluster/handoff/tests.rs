@@ -55,7 +55,7 @@ impl Cluster {
                 .borrow_mut()
                 .entry(node)
                 .or_default()
-                .push(request.write.batch.version().0 - BASE_TIMESTAMP);
+                .push(request.write.batch.version().timestamp - BASE_TIMESTAMP);
             ReplicaWriteResult::Stored.put(&mut response);
         }
         response

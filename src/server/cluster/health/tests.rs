@@ -32,7 +32,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         deleted_at: None,
         type_authority: NodeId(1),
         shards: vec![ShardInfo { id: ShardId(1), epoch: index, owners: owners.collect() }],
-        last_delete: (0, 0),
+        last_delete: Version::default(),
     };
     let policy = RetentionPolicyInfo {
         id: RetentionPolicyId(1),

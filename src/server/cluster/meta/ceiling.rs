@@ -138,7 +138,7 @@ impl Ceiling {
 /// Returns the current [`Header::offset_ns`], which is `saved_ns` unless a majority's clocks contradict that.
 fn measure_offset(cores: &Cores, saved_ns: i64) -> i64 {
     let Some(origin) = cores.cluster_progress().median_time_origin else { return saved_ns };
-    let (now, runtime) = (cores.next_version().0, cores.runtime());
+    let (now, runtime) = (cores.next_version().timestamp, cores.runtime());
     let (median, own) = (origin.after(runtime.monotonic_ns()), runtime.wall_ns());
     let lead_over = |time: i64| (now as i64).saturating_sub(time);
     let offset_from = |median: i64| lead_over(median).clamp(0, OFFSET_MAX_NS).min(lead_over(own));
@@ -148,7 +148,7 @@ fn measure_offset(cores: &Cores, saved_ns: i64) -> i64 {
 
 /// Reads the HLC and then the uptime, so that a delay in between can only lower the boot's timestamp.
 fn read_clock(cores: &Cores) -> (u64, Option<Boot>) {
-    let (now, uptime) = (cores.next_version().0, cores.runtime().uptime());
+    let (now, uptime) = (cores.next_version().timestamp, cores.runtime().uptime());
     (now, uptime.map(|uptime| Boot { id: uptime.boot_id, timestamp: now.saturating_sub(uptime.ns) }))
 }
 

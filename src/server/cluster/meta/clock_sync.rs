@@ -83,14 +83,14 @@ pub(crate) async fn initialize(
     let (clock, runtime) = (cores.clock(), cores.runtime());
     let meta = meta_service.meta_with_current_addresses();
     // These have certainly passed, but a peer that has just started may not know that.
-    let removals = meta.removals.iter().map(|removal| removal.version.0);
+    let removals = meta.removals.iter().map(|removal| removal.version.timestamp);
     cores.observe_timestamp(removals.fold(ceiling.saved_at(), u64::max));
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
     let is_continued = resume(cores, ceiling);
-    let origin = || cores.next_version().0.saturating_sub(runtime.monotonic_ns());
+    let origin = || cores.next_version().timestamp.saturating_sub(runtime.monotonic_ns());
     let (previous_origin, generation) = (origin(), ceiling.history().generation);
-    let rebooted_at = (!is_continued).then(|| ceiling.timestamp.max(cores.next_version().0));
+    let rebooted_at = (!is_continued).then(|| ceiling.timestamp.max(cores.next_version().timestamp));
     let exchange_with_all = async |own_origin: u64| {
         let [timestamp, previous] =
             [own_origin, previous_origin].map(|it| it.saturating_add(runtime.monotonic_ns()));
@@ -111,7 +111,7 @@ pub(crate) async fn initialize(
     if !has_peer && !is_continued {
         cores.observe_unused_timestamp(ceiling.estimated(runtime));
         (own_origin, history.generation) = (origin(), generation.next(runtime.random()));
-        history.started_at = cores.next_version().0;
+        history.started_at = cores.next_version().timestamp;
     }
     history.generation = history.generation.max(Generation::FIRST);
     clock.merge_history(history, runtime.monotonic_ns());
@@ -128,7 +128,7 @@ pub(crate) async fn initialize(
 
 /// Continues the previous process's clock. After a reboot, keeps only its last mismatch and returns false.
 fn resume(cores: &Cores, ceiling: Ceiling) -> bool {
-    let (clock, found) = (cores.clock(), cores.next_version().0);
+    let (clock, found) = (cores.clock(), cores.next_version().timestamp);
     clock.record_mismatch(ceiling.history().last_mismatch);
     let Some(timestamp) = ceiling.continued(cores.runtime()) else { return false };
     cores.observe_unused_timestamp(timestamp);
@@ -144,7 +144,7 @@ fn resume(cores: &Cores, ceiling: Ceiling) -> bool {
 /// Waits until the clock has passed the ceiling. That takes at most its lead, even if the wall clock was set
 /// back, because the clock has already observed the time at which it was saved.
 async fn wait_until(cores: &Cores, ceiling: u64) {
-    let wait = Duration::from_nanos(ceiling.saturating_sub(cores.next_version().0));
+    let wait = Duration::from_nanos(ceiling.saturating_sub(cores.next_version().timestamp));
     if !wait.is_zero() {
         tracing::info!(?wait, "waiting for the saved upper bound of the clock to pass");
         cores.runtime().sleep(wait).await;
@@ -173,7 +173,7 @@ async fn exchange(
         request.compare(cores, timestamp, history.generation);
         // The reboot has ended a generation that this peer never saw.
         if !request.is_continued && request.generation.is_new_to(history.generation) {
-            cores.clock().record_mismatch(cores.next_version().0);
+            cores.clock().record_mismatch(cores.next_version().timestamp);
         }
         // With no clock left to compare, the timestamps decide, as in any cold start.
         let is_earlier = rebooted_at.is_some_and(|at| at < history.started_at);
@@ -199,7 +199,7 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
             }
         }
         cores.observe_unused_timestamp(timestamp);
-        (cores.next_version().0, cores.clock().history())
+        (cores.next_version().timestamp, cores.clock().history())
     })))
 }
 

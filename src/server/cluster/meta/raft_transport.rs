@@ -86,7 +86,7 @@ impl RaftTransport for RpcRaftTransport {
     }
 
     fn clock(&self) -> u64 {
-        self.cores().map_or(0, |cores| cores.next_version().0)
+        self.cores().map_or(0, |cores| cores.next_version().timestamp)
     }
 
     fn observe_clock(&self, timestamp: u64) {

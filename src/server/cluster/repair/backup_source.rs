@@ -90,7 +90,7 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
             .collect::<Vec<_>>()
     };
     let unreachable = poll(0).await;
-    let (timestamp, runtime) = (cores.next_version().0, cores.runtime());
+    let (timestamp, runtime) = (cores.next_version().timestamp, cores.runtime());
     if unreachable.is_empty() {
         // The promises of an idle cluster stand still unless they are asked for.
         let _ = local_status(

@@ -50,7 +50,7 @@ async fn next_metadata(cores: &Cores) {
 async fn wait_for_late_changes(cores: &Cores) {
     // The other cores install the metadata meanwhile.
     cores.runtime().housekeeping_tick().await;
-    let alone_since = cores.next_version().0;
+    let alone_since = cores.next_version().timestamp;
     while !has_peers(cores) {
         let status = local_status(cores, NodeId(cores.node()), &StatusRequest::default()).await;
         if status.is_some_and(|status| status.pending.iter().all(|(_, oldest)| *oldest > alone_since))

@@ -183,7 +183,9 @@ impl ReplicaService {
     pub async fn write(&self, body: &[u8]) -> Option<Vec<u8>> {
         let batches = decode_batches(body).ok()?;
         // Advance the clock, so that this node's later overwrites get higher versions.
-        batches.iter().for_each(|request| self.cores.observe_timestamp(request.write.batch.version().0));
+        batches
+            .iter()
+            .for_each(|request| self.cores.observe_timestamp(request.write.batch.version().timestamp));
         let newest_epoch = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
         self.wait_until(|| self.cores.view().current().index >= newest_epoch).await;
         let admitted_index = self.cores.view().current().index;

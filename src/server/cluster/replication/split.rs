@@ -151,8 +151,8 @@ fn split_in_half(batch: &Batch) -> Vec<Batch> {
 
 /// Finishes a batch with the version and flags of `original`.
 fn finish_like(original: &Batch, mut builder: BatchBuilder) -> Batch {
-    let (clock, node) = original.version();
-    let mut batch = builder.finish(clock, node);
+    let version = original.version();
+    let mut batch = builder.finish(version.timestamp, version.issuer);
     if original.are_types_checked() {
         batch.mark_types_checked();
     }
@@ -192,7 +192,11 @@ mod tests {
         let batches: Vec<_> = batches.iter().map(|sizes| batch(sizes)).collect();
         let stored = RefCell::new(Vec::new());
         let responses = block_on(send_in_parts(batches.iter(), async |parts: &[Part<'_>]| {
-            assert!(parts.iter().all(|(_, part)| part.are_types_checked() && part.version() == (7, 1)));
+            assert!(
+                parts
+                    .iter()
+                    .all(|(_, part)| part.are_types_checked() && part.version() == tidemark_engine::data::Version::new(7, 1))
+            );
             let sizes: Vec<_> =
                 parts.iter().flat_map(|(_, part)| part.rows()).map(|row| row.timestamp).collect();
             let response = if sizes.iter().sum::<i64>() > 10 {

@@ -128,7 +128,7 @@ pub(crate) async fn peer_status(
     node: NodeId,
     request: &StatusRequest,
 ) -> Option<ReplicationStatus> {
-    let (requested_at, requested_ns) = (cores.next_version().0, cores.runtime().monotonic_ns());
+    let (requested_at, requested_ns) = (cores.next_version().timestamp, cores.runtime().monotonic_ns());
     // The call's own timeout does not include the time that it takes to connect.
     let call = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT);
     let response = cores.runtime().timeout(STATUS_TIMEOUT, call).await?;

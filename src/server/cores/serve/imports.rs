@@ -116,12 +116,12 @@ impl<D: Disk> Server<D> {
 
     /// Issues a version above the replica's writes and deletes, and above the one from the previous owner.
     async fn restore_version(&self, shard: ShardRef, request: &RestoreRequest) -> Result<Version> {
-        let (given, _) = request.position.as_ref().and_then(|it| it.version).unwrap_or_default();
-        if given.saturating_sub(self.cores.next_version().0) > VERSION_LEAD_MAX_NS {
+        let given = request.position.as_ref().and_then(|it| it.version).unwrap_or_default().timestamp;
+        if given.saturating_sub(self.cores.next_version().timestamp) > VERSION_LEAD_MAX_NS {
             return Err(Error::Invalid("the version of the restored rows is in the future".to_owned()));
         }
         let state = self.store.replica_state(shard).await?;
-        self.cores.observe_timestamp(given.max(state.coverage.end()).max(self.last_delete(shard)?.0));
+        self.cores.observe_timestamp(given.max(state.coverage.end()).max(self.last_delete(shard)?.timestamp));
         Ok(self.cores.next_version())
     }
 

@@ -74,7 +74,7 @@ impl<D: Disk> Server<D> {
         self.cores.observe_timestamp(request.fence);
         self.cores.request_promise(request.promise_wanted);
         self.store.raise_fence(request.fence);
-        let (clock, mut pending) = (self.cores.next_version().0, self.cores.in_flight().oldest());
+        let (clock, mut pending) = (self.cores.next_version().timestamp, self.cores.in_flight().oldest());
         let in_flight_since = pending.values().copied().fold(clock, u64::min);
         let hints = self.services.oldest_hints()?;
         let backlog = Backlog {

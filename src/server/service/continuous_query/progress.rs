@@ -198,7 +198,7 @@ impl Progress {
     pub(super) fn remove_deleted(&mut self, definition: &Definition, meta: &ClusterMeta) {
         // A window that ends after the removal gets its final result without the removed points anyway.
         self.remove_deleted_in(definition, meta, |removal| {
-            definition.windows_ended_at(removal.version.0.try_into().unwrap_or(i64::MAX))
+            definition.windows_ended_at(removal.version.timestamp.try_into().unwrap_or(i64::MAX))
         });
     }
 

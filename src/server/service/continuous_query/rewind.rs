@@ -8,6 +8,7 @@
 //! A window is *released* from this rule if it had no result, or if a late point would recompute it. The
 //! [`Rewind`] is persisted, and lasts until the schedule is back where it was.
 
+use tidemark_engine::data::Version;
 use tidemark_meta::{ClusterMeta, Rewind};
 use tidemark_model::TimeRange;
 
@@ -71,7 +72,7 @@ impl Progress {
         let closed = range.intersect(&TimeRange::new(i64::MIN, definition.closed_before(rewind.last_run)));
         // A row with the lowest version recomputes exactly the windows that have lost no points.
         let mut whole = Self::default();
-        whole.replica_ranges.add(closed, (0, 0));
+        whole.replica_ranges.add(closed, Version::default());
         whole.remove(TimeRange::new(i64::MIN, definition.first_window()));
         whole.remove_lost(rewind, definition, meta);
         let mut kept = TimeRangeSet::new(&[closed]);

@@ -222,7 +222,7 @@ impl Deletes {
             responder.unsupported();
             return Ok(());
         };
-        self.cores.observe_timestamp(version.0);
+        self.cores.observe_timestamp(version.timestamp);
         let cores = self.cores.clone();
         let deleted = run_detached(&self.cores, async move {
             // Wait for the metadata, or shards that this node does not know yet would keep their rows.
@@ -287,7 +287,7 @@ impl Deletes {
     /// The sign is that the delete is still pending although `in_flight_since` has passed its version, which
     /// means that no core is running it.
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
-        let timestamp = delete.version.0;
+        let timestamp = delete.version.timestamp;
         timestamp > self.cores.start_timestamp()
             && local_status(&self.cores, self.local_node(), &StatusRequest::default())
                 .await
@@ -307,7 +307,7 @@ fn interrupted_delete_command(cores: &Cores) -> Option<Command> {
         .pending_deletes
         .iter()
         .filter(|delete| delete.coordinator == local_node && !delete.is_acknowledged);
-    let id = local_deletes.find(|delete| delete.version.0 <= cores.start_timestamp())?.id;
+    let id = local_deletes.find(|delete| delete.version.timestamp <= cores.start_timestamp())?.id;
     Some(match meta.nodes.len() {
         // On a single node, abandon the delete, because replaying it could remove rows that were written
         // after it. Such rows exist if the delete failed, a full disk prevented recording the failure, and

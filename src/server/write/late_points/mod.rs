@@ -284,7 +284,7 @@ fn add_buckets(
     watch: &LatePointsWatch,
     rows: impl Iterator<Item = (i64, Version)>,
 ) {
-    let (mut last, mut last_version) = (TimeRange::new(0, 0), (0, 0));
+    let (mut last, mut last_version) = (TimeRange::new(0, 0), Version::default());
     for (time, version) in rows {
         if !last.contains(time) || version > last_version {
             (last, last_version) = (watch.bucket(time), version);

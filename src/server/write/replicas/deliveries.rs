@@ -41,7 +41,7 @@ impl Deliveries {
         for ((_, index), state) in self.0.borrow_mut().range_mut((node, 0)..=(node, usize::MAX)) {
             if matches!(state, State::Acknowledged { .. }) {
                 let write = &batches[*index].write;
-                lagging.record_missed((write.shard, node), write.batch.version().0);
+                lagging.record_missed((write.shard, node), write.batch.version().timestamp);
             }
             *state = State::Missed;
         }
@@ -57,7 +57,7 @@ impl Deliveries {
         let mut states = self.0.borrow_mut();
         for ((node, index), state) in states.iter_mut().filter(|((_, index), _)| is_acknowledged(*index)) {
             let write = &batches[*index].write;
-            let (replica, timestamp) = ((write.shard, *node), write.batch.version().0);
+            let (replica, timestamp) = ((write.shard, *node), write.batch.version().timestamp);
             match state {
                 State::InFlight => {
                     *state = State::Acknowledged { _guard: lagging.record_in_flight(replica, timestamp) };

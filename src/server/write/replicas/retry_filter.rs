@@ -4,6 +4,7 @@
 //! every retry would be stored and hinted again, which would prolong recovery. A repeated batch is therefore
 //! rejected without being written until the level can be met.
 
+use tidemark_engine::data::Version;
 use std::cell::RefCell;
 use std::collections::HashSet;
 
@@ -44,7 +45,7 @@ impl RetryFilter {
         if consistency.counts_hints() || reachable >= consistency.required_acks(owners) {
             return Ok(());
         }
-        routed.write.batch.set_version((0, 0));
+        routed.write.batch.set_version(Version::default());
         let hash = xxh3_64_with_seed(routed.write.batch.as_bytes(), routed.write.shard.0);
         let mut seen_hashes = self.hashes.borrow_mut();
         if seen_hashes.len() == self.hashes_max {

@@ -88,7 +88,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             }
         }
         if let Err(error) = hint_result
-            && self.local.lagging().record_unhinted(node, self.local.next_write_version().0)
+            && self.local.lagging().record_unhinted(node, self.local.next_write_version().timestamp)
         {
             tracing::warn!(
                 node = peers.nodes.name(node),

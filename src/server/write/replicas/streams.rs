@@ -28,7 +28,7 @@ impl Streams {
     }
 
     /// Returns the span of the next batch for `shard`, or `None` unless `version` is newer than the last.
-    pub(super) fn next_span(&self, shard: ShardId, (timestamp, issuer): Version) -> Option<Span> {
+    pub(super) fn next_span(&self, shard: ShardId, Version { timestamp, issuer }: Version) -> Option<Span> {
         let mut ends = self.ends.borrow_mut();
         if ends.len() >= SHARDS_MAX {
             ends.clear();

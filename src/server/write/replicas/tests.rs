@@ -224,7 +224,7 @@ impl Backend for Node {
     }
 
     fn next_write_version(&self) -> Version {
-        (1, 1)
+        Version::new(1, 1)
     }
 
     async fn write(
@@ -308,7 +308,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         end: i64::MAX,
         deleted_at: None,
         type_authority: NodeId(authority),
-        last_delete: (0, 0),
+        last_delete: Version::default(),
         shards: vec![ShardInfo {
             id: Default::default(),
             epoch: 1,

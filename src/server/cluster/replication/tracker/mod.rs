@@ -209,7 +209,7 @@ impl Tracker {
             delivering.filter_map(|member| member.status.as_ref()?.oldest_pending_for(self.local_node));
         let own_deletes =
             meta.pending_deletes.iter().filter(|delete| delete.remaining.contains(&self.local_node));
-        let pending = pending.chain(own_deletes.map(|delete| delete.version.0));
+        let pending = pending.chain(own_deletes.map(|delete| delete.version.timestamp));
         // Reads avoid a replica on which an acknowledged delete is pending, and need no other delete.
         let excused = meta.pending_deletes.iter();
         let excused =
@@ -337,7 +337,8 @@ impl Tracker {
     /// Returns the lowest timestamp that any member may still send. Returns `None` if a member has not
     /// reported, or knows of members or deletes that this node does not.
     fn lowest_promise(&self, meta: &ClusterMeta, members: &[NodeId]) -> Option<u64> {
-        let mut lowest = meta.pending_deletes.iter().map(|delete| delete.version.0).min().unwrap_or(u64::MAX);
+        let mut lowest =
+            meta.pending_deletes.iter().map(|delete| delete.version.timestamp).min().unwrap_or(u64::MAX);
         for member in self.members.values() {
             let status = member.status.as_ref()?;
             lowest = lowest

@@ -221,7 +221,7 @@ impl TrackedReplica {
         };
 
         let is_round_possible = round::is_possible(local, owners);
-        let after_delete = lacked_delete.map_or(0, |(timestamp, _)| timestamp + 1);
+        let after_delete = lacked_delete.map_or(0, |version| version.timestamp + 1);
         let goal = owners.iter().map(|owner| owner.state.coverage.end()).fold(after_delete, u64::max);
         self.round
             .take_if(|_| !is_round_possible || owners.iter().any(|owner| owner.member.previous.is_none()));

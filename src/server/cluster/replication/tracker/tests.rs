@@ -367,7 +367,8 @@ fn start_delete(cluster: &mut Cluster, timestamp: u64) -> u64 {
         pattern: None,
         fields: None,
     };
-    let command = Command::StartDelete { version: (timestamp, 2), coordinator: NodeId(2), target };
+    let command =
+        Command::StartDelete { version: Version::new(timestamp, 2), coordinator: NodeId(2), target };
     apply(&mut cluster.meta, &command).expect("failed to start the delete").id
 }
 
