@@ -34,7 +34,7 @@ pub enum Error {
 
 impl Error {
     /// Other queries hold the memory that a query needs.
-    pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed("query pool") };
+    pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed(tidemark_memory::QueryPool::NAME) };
 
     /// Returns whether removing a file or directory failed while the disk is still writable. No data is lost,
     /// so the removal can be retried.
@@ -87,6 +87,17 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<tidemark_memory::Error> for Error {
+    fn from(error: tidemark_memory::Error) -> Self {
+        use tidemark_memory::Error::{Full, QueryTooLarge, TooLarge};
+        match error {
+            Full { pool, .. } => Self::Full { what: pool.into() },
+            TooLarge { pool, requested, limit } => Self::Limit { name: pool.into(), requested, max: limit },
+            QueryTooLarge { requested, limit } => Self::Budget { requested, max: limit },
+        }
+    }
+}
 
 /// The wire format of errors from remote queries. See docs/internals/protocol/queries.md.
 impl BinaryCodec for Error {

@@ -16,14 +16,13 @@
 //! | [`shard`] | one shard's cache and files |
 //! | [`store`] | a core's shards, their shared WAL and the background work |
 //!
-//! They share [`task`] (cooperative yielding and synchronization), [`pool`] (memory accounting),
+//! They share [`task`] (cooperative yielding and synchronization), [`pool`] (memory limits),
 //! [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
 //!
 //! This crate must not know about task spawning, clocks, sockets, query text or other cores. Callers pass in
 //! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait
 //! that also has a simulated implementation.
 
-pub mod account;
 pub mod cache;
 pub mod checksum;
 pub mod codec;

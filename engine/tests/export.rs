@@ -74,7 +74,7 @@ fn cached_rows_are_listed_but_unreadable_until_there_is_memory_for_them() {
     source.deliver(1, &write(2, 2));
     stop_writing(&source);
     let pools = [&source.store.pools().compaction, &source.store.pools().write];
-    let taken = pools.map(|pool| Vec::from_iter(std::iter::from_fn(|| pool.reserve(1024).ok())));
+    let taken = pools.map(|pool| Vec::from_iter(std::iter::from_fn(|| pool.try_reserve(1024).ok())));
     let [on_disk, cached] = export(&source, shard).files[..] else { panic!("expected two files") };
     assert!(read(&source, shard, &on_disk).is_ok());
     let error = read(&source, shard, &cached).expect_err("the pools were exceeded").to_string();

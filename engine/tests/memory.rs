@@ -228,7 +228,7 @@ fn check_memory_bounds(seed: u64) {
     let check_peak = |store: &Store<SimDisk>, phase: &str, peak: u64| {
         let pools = store.pools();
         let all_pools = [&pools.write, &pools.index, &pools.block_cache, &pools.compaction];
-        let counted: u64 = all_pools.iter().map(|pool| pool.peak_and_rejections().0).sum();
+        let counted: u64 = all_pools.iter().map(|pool| pool.peak()).sum();
         // The simulated disk is also in memory, with its current contents, earlier contents, and the state
         // that a power loss would leave.
         let allowed = counted + scan_peak.get() + UNCOUNTED_BYTES + 4 * disk.used_bytes();
@@ -236,7 +236,7 @@ fn check_memory_bounds(seed: u64) {
             peak <= allowed,
             "seed {seed}, {phase}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
         );
-        let (peak, max) = (pools.compaction.peak_and_rejections().0, pools.compaction.max());
+        let (peak, max) = (pools.compaction.peak(), pools.compaction.limit());
         assert!(
             peak <= max + STEP_BYTES,
             "seed {seed}, {phase}: compaction used {peak} bytes, but its limit is {max}"

@@ -8,13 +8,14 @@
 //! One usage therefore cannot starve or deadlock another, and the total may exceed the limit by those shares.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 
 use futures_lite::AsyncRead;
+use tidemark_memory::{Account, Reservation, Ticket, WaitQueue};
 
 /// The size of the buffer in [`Budget::with_scratch`], which limits one read or write.
 pub const SCRATCH_BYTES: usize = 128 << 10;
@@ -51,18 +52,17 @@ struct State {
     limit: u64,
     sockets_max: u64,
     used: Cell<u64>,
-    accounts: [Account; USAGES],
-    next_ticket: Cell<u64>,
+    tallies: [Tally; USAGES],
     waiter_count: Cell<usize>,
     scratch: RefCell<Vec<u8>>,
 }
 
 #[derive(Default)]
-struct Account {
+struct Tally {
     bytes: Cell<u64>,
+    /// The number of live [`ConnectionAccount`]s.
     charges: Cell<u64>,
-    /// Keyed by ticket, so the first has waited longest.
-    waiters: RefCell<BTreeMap<u64, Waker>>,
+    waiters: RefCell<WaitQueue>,
 }
 
 impl Budget {
@@ -91,24 +91,24 @@ impl Budget {
 
     /// Returns whether a response may hold a gzip encoder, which needs as much memory as ten requests.
     pub fn has_room_for_encoder(&self) -> bool {
-        self.is_ample() && self.account(Usage::Refusable).bytes.get() < self.0.limit / 4
+        self.is_ample() && self.tally(Usage::Refusable).bytes.get() < self.0.limit / 4
     }
 
     /// Returns whether `usage` may take more memory.
     #[inline]
     pub fn has_room(&self, usage: Usage) -> bool {
-        let (limit, sockets_max, account) = (self.0.limit, self.0.sockets_max, self.account(usage));
+        let (limit, sockets_max, tally) = (self.0.limit, self.0.sockets_max, self.tally(usage));
         match usage {
             Usage::HttpSocket => self.socket_bytes() < limit / 2 && self.socket_count() < sockets_max,
             // Leave an eighth of the sockets for the HTTP API.
             Usage::InputSocket => {
                 self.has_room(Usage::HttpSocket)
-                    && account.bytes.get() < limit / 16 * 7
-                    && account.charges.get() < sockets_max - sockets_max.div_ceil(8)
+                    && tally.bytes.get() < limit / 16 * 7
+                    && tally.charges.get() < sockets_max - sockets_max.div_ceil(8)
             }
             // Ignore the usages that wait, because any burst of writes fills the budget for a moment.
-            Usage::Refusable => account.bytes.get() + self.socket_bytes() < limit,
-            _ => self.used() < limit || account.bytes.get() < limit / 8,
+            Usage::Refusable => tally.bytes.get() + self.socket_bytes() < limit,
+            _ => self.used() < limit || tally.bytes.get() < limit / 8,
         }
     }
 
@@ -118,28 +118,25 @@ impl Budget {
     }
 
     /// Charges `bytes`, even if there is no room.
-    pub fn charge(&self, usage: Usage, bytes: usize) -> Charge {
-        self.account(usage).charges.update(|count| count + 1);
-        let charge = Charge { budget: self.clone(), usage: Cell::new(usage), bytes: Cell::new(0) };
-        charge.set(bytes);
+    pub fn charge(&self, usage: Usage, bytes: usize) -> Reservation<ConnectionAccount> {
+        self.tally(usage).charges.update(|count| count + 1);
+        let mut charge = Reservation::from(ConnectionAccount { budget: self.clone(), usage });
+        charge.set(bytes as u64);
         charge
     }
 
     /// Waits for room in FIFO order, then charges `bytes`. The caller must hold no memory of the same usage.
     /// Drop the future to stop waiting.
-    pub async fn acquire(&self, usage: Usage, bytes: usize) -> Charge {
-        let waiters = &self.account(usage).waiters;
+    pub async fn acquire(&self, usage: Usage, bytes: usize) -> Reservation<ConnectionAccount> {
+        let waiters = &self.tally(usage).waiters;
         if !waiters.borrow().is_empty() || !self.has_room(usage) {
-            let number = self.0.next_ticket.replace(self.0.next_ticket.get() + 1);
+            let ticket = waiters.borrow_mut().join(());
             self.0.waiter_count.update(|count| count + 1);
-            let _ticket = Ticket { budget: self, usage, number };
+            let _waiter = Waiter { budget: self, usage, ticket };
             poll_fn(|cx| {
                 let mut waiters = waiters.borrow_mut();
-                waiters.insert(number, cx.waker().clone());
-                match waiters.keys().next() == Some(&number) && self.has_room(usage) {
-                    true => Poll::Ready(()),
-                    false => Poll::Pending,
-                }
+                waiters.register(ticket, cx.waker());
+                if waiters.is_first(ticket) && self.has_room(usage) { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
         }
@@ -165,94 +162,82 @@ impl Budget {
     }
 
     #[inline]
-    fn account(&self, usage: Usage) -> &Account {
-        &self.0.accounts[usage as usize]
+    fn tally(&self, usage: Usage) -> &Tally {
+        &self.0.tallies[usage as usize]
     }
 
     fn socket_bytes(&self) -> u64 {
-        self.account(Usage::HttpSocket).bytes.get() + self.account(Usage::InputSocket).bytes.get()
+        self.tally(Usage::HttpSocket).bytes.get() + self.tally(Usage::InputSocket).bytes.get()
     }
 
     fn socket_count(&self) -> u64 {
-        self.account(Usage::HttpSocket).charges.get() + self.account(Usage::InputSocket).charges.get()
+        self.tally(Usage::HttpSocket).charges.get() + self.tally(Usage::InputSocket).charges.get()
     }
 
     fn wake_waiters(&self) {
         if self.0.waiter_count.get() > 0 {
-            for account in &self.0.accounts {
-                account.waiters.borrow().values().take(1).for_each(Waker::wake_by_ref);
-            }
+            self.0.tallies.iter().for_each(|tally| tally.waiters.borrow().wake_first());
         }
     }
 }
 
-/// A position in a queue, given up on drop.
-struct Ticket<'a> {
+/// A place in a usage's queue, given up on drop.
+struct Waiter<'a> {
     budget: &'a Budget,
     usage: Usage,
-    number: u64,
+    ticket: Ticket,
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.budget.account(self.usage).waiters.borrow_mut().remove(&self.number);
+        self.budget.tally(self.usage).waiters.borrow_mut().leave(self.ticket);
         self.budget.0.waiter_count.update(|count| count - 1);
         self.budget.wake_waiters();
     }
 }
 
-/// Bytes charged to a [`Budget`], released on drop.
-pub struct Charge {
+/// Counts one reservation as a [`Usage`] of a [`Budget`], even if there is no room.
+pub struct ConnectionAccount {
     budget: Budget,
-    usage: Cell<Usage>,
-    bytes: Cell<usize>,
+    usage: Usage,
 }
 
-impl Charge {
+impl ConnectionAccount {
     pub fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    /// Changes the amount, even if there is no room.
-    #[inline]
-    pub fn set(&self, bytes: usize) {
-        let (old, new) = (self.bytes.replace(bytes) as u64, bytes as u64);
-        if new != old {
-            self.budget.0.used.update(|used| used - old + new);
-            self.budget.account(self.usage.get()).bytes.update(|used| used - old + new);
-        }
-        if new < old {
-            self.budget.wake_waiters();
-        }
+    pub(crate) fn usage(&self) -> Usage {
+        self.usage
     }
 
-    pub(crate) fn add(&self, bytes: usize) {
-        self.set(self.bytes.get() + bytes);
-    }
-
-    /// Returns whether this charge's usage has no room for others.
+    /// Returns whether this usage has no room for others.
     pub fn is_contended(&self) -> bool {
-        !self.budget.has_room(self.usage.get())
-    }
-
-    /// Changes the usage, even if the new one has no room.
-    pub(crate) fn move_to(&self, usage: Usage) {
-        let previous = self.usage.replace(usage);
-        if previous != usage {
-            let (from, to) = (self.budget.account(previous), self.budget.account(usage));
-            from.bytes.update(|used| used - self.bytes.get() as u64);
-            to.bytes.update(|used| used + self.bytes.get() as u64);
-            from.charges.update(|count| count - 1);
-            to.charges.update(|count| count + 1);
-            self.budget.wake_waiters();
-        }
+        !self.budget.has_room(self.usage)
     }
 }
 
-impl Drop for Charge {
+impl Account for ConnectionAccount {
+    type Error = Infallible;
+
+    #[inline]
+    fn grow(&self, _: u64, more: u64) -> Result<(), Infallible> {
+        self.budget.0.used.update(|used| used + more);
+        self.budget.tally(self.usage).bytes.update(|used| used + more);
+        Ok(())
+    }
+
+    #[inline]
+    fn shrink(&self, _: u64, less: u64) {
+        self.budget.0.used.update(|used| used - less);
+        self.budget.tally(self.usage).bytes.update(|used| used - less);
+        self.budget.wake_waiters();
+    }
+}
+
+impl Drop for ConnectionAccount {
     fn drop(&mut self) {
-        self.budget.account(self.usage.get()).charges.update(|count| count - 1);
-        self.set(0);
+        self.budget.tally(self.usage).charges.update(|count| count - 1);
     }
 }
 

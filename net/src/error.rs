@@ -46,6 +46,16 @@ impl From<io::Error> for Error {
     }
 }
 
+impl From<tidemark_memory::Error> for Error {
+    fn from(error: tidemark_memory::Error) -> Self {
+        use tidemark_memory::Error::{Full, QueryTooLarge, TooLarge};
+        match error {
+            Full { requested, limit, .. } => Self::PoolFull { requested, limit },
+            TooLarge { limit, .. } | QueryTooLarge { limit, .. } => Self::TooLarge { bytes_max: limit },
+        }
+    }
+}
+
 impl From<hyper::Error> for Error {
     fn from(error: hyper::Error) -> Self {
         Self::Protocol(error.to_string())

@@ -6,7 +6,6 @@
 //! |---|---|
 //! | [`socket`] | stream and listener traits with production and simulated implementations, TLS and UDP |
 //! | [`budget`] | per-core memory and descriptors for connections |
-//! | [`pool`] | per-core memory for requests |
 //! | [`http1`] | an HTTP/1.1 server and a minimal client over any stream |
 //! | [`mux`] | the I/O-free state machine that multiplexes RPCs over one connection |
 //! | [`rpc`] | the client and server that drive [`mux`] over any stream |
@@ -21,7 +20,6 @@ mod error;
 pub mod http1;
 mod limits;
 pub mod mux;
-pub mod pool;
 pub mod rpc;
 pub mod socket;
 pub mod stats;

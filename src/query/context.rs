@@ -6,9 +6,9 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use tidemark_engine::account::Charge;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::truncate_for_error;
+use tidemark_memory::{Account, QueryAccount, Reservation};
 
 use super::error::{QueryError, Result};
 
@@ -61,7 +61,7 @@ struct Inner {
     dropped: RefCell<Option<(String, u64)>>,
     used_bytes: Cell<u64>,
     /// Counts `used_bytes` against the account that the query shares with its scans and its response.
-    charge: RefCell<Charge>,
+    charge: RefCell<Reservation<QueryAccount>>,
     peak_bytes: Cell<u64>,
     /// Peak memory of the query's scans, summed over all cores.
     scans_peak_bytes: Cell<u64>,
@@ -83,33 +83,28 @@ impl Drop for CleanupGuard {
     }
 }
 
-/// Memory that counts against a query's budget until this is dropped.
-pub(crate) struct Reservation {
-    context: QueryContext,
-    bytes: u64,
-}
+/// Counts the memory of the query's coordinator against its budget.
+impl Account for QueryContext {
+    type Error = QueryError;
 
-impl Reservation {
-    pub(crate) fn new(context: &QueryContext) -> Self {
-        Self { context: context.clone(), bytes: 0 }
+    #[inline]
+    fn grow(&self, _: u64, more: u64) -> Result<()> {
+        let (inner, max) = (&*self.inner, self.inner.limits.budget_bytes);
+        let used = inner.used_bytes.get().saturating_add(more);
+        inner.peak_bytes.set(inner.peak_bytes.get().max(used));
+        if max > 0 && used > max {
+            return Err(QueryError::MemoryLimitExceeded { requested: used, max });
+        }
+        inner.charge.borrow_mut().cover(used)?;
+        inner.used_bytes.set(used);
+        Ok(())
     }
 
-    /// Fails if the query then exceeds its budget.
-    pub(crate) fn grow(&mut self, bytes: u64) -> Result<()> {
-        self.bytes += bytes;
-        self.context.track_memory(bytes as i64)
-    }
-
-    pub(crate) fn shrink(&mut self, bytes: u64) {
-        self.bytes -= bytes;
-        // Whatever exceeded the budget has reported it.
-        let _ = self.context.track_memory(-(bytes as i64));
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.shrink(self.bytes);
+    #[inline]
+    fn shrink(&self, _: u64, less: u64) {
+        // A reservation may outlive `reset_usage`.
+        self.inner.used_bytes.update(|used| used.saturating_sub(less));
+        let _ = self.inner.charge.borrow_mut().cover(self.inner.used_bytes.get());
     }
 }
 
@@ -129,13 +124,13 @@ impl QueryContext {
     }
 
     /// Starts counting points and memory from zero, and charges the memory to the account of `charge`.
-    pub fn attach(&self, charge: Charge) {
+    pub fn attach(&self, charge: Reservation<QueryAccount>) {
         self.inner.charge.replace(charge);
         self.reset_usage();
     }
 
     /// Returns an empty charge to the query's account.
-    pub(crate) fn charge(&self) -> Charge {
+    pub(crate) fn charge(&self) -> Reservation<QueryAccount> {
         self.inner.charge.borrow().sibling()
     }
 
@@ -231,24 +226,9 @@ impl QueryContext {
         dropped.map_or(Ok(()), |(reason, dropped)| Err(QueryError::PartialWrite { reason, dropped }))
     }
 
-    /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
-    /// budget.
-    #[inline]
-    pub(crate) fn track_memory(&self, bytes: i64) -> Result<()> {
-        let used = self.inner.used_bytes.get().saturating_add_signed(bytes);
-        self.inner.used_bytes.set(used);
-        self.inner.peak_bytes.set(self.inner.peak_bytes.get().max(used));
-        let max = self.inner.limits.budget_bytes;
-        if max > 0 && used > max {
-            return Err(QueryError::MemoryLimitExceeded { requested: used, max });
-        }
-        Ok(self.inner.charge.borrow_mut().cover(used)?)
-    }
-
     /// Fails if the query could not use `bytes` more. Use it for memory that is freed before the next check.
     pub(crate) fn check_memory(&self, bytes: u64) -> Result<()> {
-        let result = self.track_memory(bytes as i64);
-        self.track_memory(-(bytes as i64)).and(result)
+        Reservation::new(self).grow(bytes)
     }
 
     /// Resets the point and memory counters before the query is retried.
@@ -367,18 +347,16 @@ mod tests {
         assert_eq!((bounded.count_points(4), bounded.count_points(6)), (Ok(()), Ok(())));
         assert_eq!(bounded.count_points(1), Err(QueryError::TooManyPoints { requested: 11, max: 10 }));
         assert_eq!(bounded.points(), 11);
-        assert_eq!(bounded.track_memory(100), Ok(()));
-        assert_eq!(
-            bounded.track_memory(1),
-            Err(QueryError::MemoryLimitExceeded { requested: 101, max: 100 })
-        );
-        assert_eq!((bounded.track_memory(-51), bounded.track_memory(20)), (Ok(()), Ok(())));
+        let mut memory = Reservation::new(&bounded);
+        assert_eq!(memory.grow(100), Ok(()));
+        assert_eq!(memory.grow(1), Err(QueryError::MemoryLimitExceeded { requested: 101, max: 100 }));
+        assert_eq!((memory.resize(50), bounded.check_memory(50)), (Ok(()), Ok(())));
         bounded.record_scan_peak(7);
         bounded.record_scan_peak(8);
         assert_eq!(bounded.peak_bytes(), 101 + 15, "the query's peak plus the scans' peaks");
         let unbounded = context(0, 0);
         assert_eq!(
-            (unbounded.count_points(u64::MAX / 2), unbounded.track_memory(i64::MAX)),
+            (unbounded.count_points(u64::MAX / 2), unbounded.check_memory(u64::MAX / 2)),
             (Ok(()), Ok(()))
         );
     }

@@ -110,6 +110,12 @@ impl From<MetaError> for QueryError {
     }
 }
 
+impl From<tidemark_memory::Error> for QueryError {
+    fn from(error: tidemark_memory::Error) -> Self {
+        EngineError::from(error).into()
+    }
+}
+
 impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {
         match error {

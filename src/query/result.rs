@@ -6,9 +6,9 @@
 use std::rc::Rc;
 
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::account::Charge;
 use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::request::Groups;
+use tidemark_memory::{QueryAccount, Reservation};
 
 use super::error::Result;
 
@@ -135,8 +135,8 @@ pub type Sending<'a> = std::pin::Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
 /// Receives the results of a statement. It is used as a trait object, so that statements are compiled once.
 pub trait ResultSink {
     /// Called before each attempt at a statement, with a charge for what the sink holds. The sink must
-    /// [commit](Charge::commit) before it does anything that [`Self::rewind`] cannot undo.
-    fn attach(&mut self, _: Charge) {}
+    /// [commit](QueryAccount::commit) before it does anything that [`Self::rewind`] cannot undo.
+    fn attach(&mut self, _: Reservation<QueryAccount>) {}
 
     /// Discards the statement's rows so that it can start over. Returns false if that is impossible.
     fn rewind(&mut self) -> bool {

@@ -5,7 +5,7 @@
 //! single thread, virtual time, and a task order determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
-//! [`SharedAtomics`], [`SharedSlots`] and the [`query_pool`] hold the only mutable state that cores share.
+//! Cores share mutable state through [`SharedAtomics`] and [`SharedSlots`].
 //!
 //! [`host`] and [`allocator`] deal with the machine and the process, and [`steady_clock`] provides the
 //! time that retention uses.
@@ -28,7 +28,6 @@ pub mod host;
 mod locked_memory;
 pub mod malloc;
 mod policy;
-pub mod query_pool;
 mod shared_slots;
 mod short_query;
 #[cfg(feature = "sim")]

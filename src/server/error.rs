@@ -73,6 +73,13 @@ impl From<NetError> for ApiError {
     }
 }
 
+/// Converts an error from one of the pools for requests.
+impl From<tidemark_memory::Error> for ApiError {
+    fn from(error: tidemark_memory::Error) -> Self {
+        NetError::from(error).into()
+    }
+}
+
 /// Converts a storage engine error from a write.
 impl From<EngineError> for ApiError {
     fn from(error: EngineError) -> Self {

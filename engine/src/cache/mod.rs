@@ -49,6 +49,7 @@ mod row_stats;
 
 use std::ops::AddAssign;
 
+use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 use tidemark_model::point::{copy_values, value_length};
 use tidemark_model::varint::{take_varint, varints_length, write_varints};
@@ -56,7 +57,6 @@ use tidemark_model::varint::{take_varint, varints_length, write_varints};
 use crate::data::{Batch, Version};
 use crate::index::active::{ActiveIndex, NO_POSITION, RowLayout, RowLayoutPosition, SeriesIndex};
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use encoding::{RowHeader, extend_tail_span, write_span};
 use lists::RowLists;
@@ -110,7 +110,7 @@ pub struct Cache {
     /// Series and row layouts that got their first row since the last call to `take_first_seen`.
     first_seen: FirstSeen,
     /// Set once only readers keep the generation alive.
-    pub(crate) pinned_charge: Option<MemoryCharge>,
+    pub(crate) pinned_charge: Option<Reservation>,
 }
 
 /// Series and row layouts that got their first row in a generation.

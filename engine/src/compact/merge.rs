@@ -23,6 +23,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
+use tidemark_memory::{Pool, Reservation};
 use tidemark_model::{FieldType, TimeRange};
 
 use crate::cache::Cache;
@@ -39,7 +40,6 @@ use crate::data::{Column, Rows, Version, split_for_merge};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
-use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockCache, FileMeta, TsmWriter};
 
@@ -103,7 +103,7 @@ pub(crate) struct Merge<D: Disk> {
     read_ahead_bytes: u64,
     buffered_bytes_max: u64,
     /// This compaction's share of the memory pool.
-    charge: MemoryCharge,
+    charge: Reservation,
     /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
     current_inputs: SmallVec<[usize; 16]>,
@@ -131,7 +131,7 @@ impl<D: Disk> Merge<D> {
         for file in files {
             inputs.push(CompactionInput::open(file).await?);
         }
-        let read_ahead_bytes = pool.max() / READ_AHEAD_POOL_DIVISOR / inputs.len().max(1) as u64;
+        let read_ahead_bytes = pool.limit() / READ_AHEAD_POOL_DIVISOR / inputs.len().max(1) as u64;
         let mut writer = TsmWriter::create(disk, path, tier).await?.with_cache(block_cache);
         // Tag pages cannot be reused if rows may be dropped, because a whole series could disappear.
         let tag_source = (0..inputs.len()).rev().max_by_key(|at| inputs[*at].reader.meta().series);
@@ -151,8 +151,8 @@ impl<D: Disk> Merge<D> {
             has_versions,
             is_cold,
             read_ahead_bytes: read_ahead_bytes.clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES),
-            buffered_bytes_max: pool.max() / BUFFERED_POOL_DIVISOR,
-            charge: MemoryCharge::new(pool),
+            buffered_bytes_max: pool.limit() / BUFFERED_POOL_DIVISOR,
+            charge: pool.empty(),
             key: Vec::new(),
             current_inputs: SmallVec::new(),
             small_rows: SmallRows::default(),
@@ -284,9 +284,9 @@ impl<D: Disk> Merge<D> {
         let read_ahead: u64 = self.inputs.iter().map(|input| input.buffered_bytes).sum();
         let cached = self.cache.as_ref().map_or(0, CacheInput::bytes);
         self.charge.set(read_ahead + cached + buffered + self.writer.memory_bytes() as u64);
-        let pool = self.charge.pool();
-        match self.inputs.len() > FILES_MIN && pool.used() > pool.max() {
-            true => Err(pool.reject()),
+        let pool = self.charge.account();
+        match self.inputs.len() > FILES_MIN && pool.used() > pool.limit() {
+            true => Err(pool.reject().into()),
             false => Ok(()),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use tidemark_memory::Pool;
 use tidemark_model::{TimeRange, series_key};
 
 use crate::codec::CompressionTier;
@@ -11,7 +12,6 @@ use crate::compact::merge::{Merge, VersionFilter};
 use crate::data::{Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::pool::Pool;
 use crate::shard::FileSet;
 use crate::task::YieldBudget;
 use crate::tsm::BlockCache;

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
+use tidemark_memory::Pool;
 
 use crate::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
 use crate::codec::CompressionTier;
@@ -13,7 +14,6 @@ use crate::data::{Column, Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
-use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
@@ -45,8 +45,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
         ..ReadSelection::ALL
     };
     let obsolete_versions = versions.map(|_| obsolete_versions);
-    let (mut reader, mut rows, mut charge) =
-        (SeriesReader::default(), Rows::default(), MemoryCharge::new(pool));
+    let (mut reader, mut rows, mut charge) = (SeriesReader::default(), Rows::default(), pool.empty());
     for (at, &position) in sorted.iter().enumerate() {
         if at % CHARGE_INTERVAL_SERIES == 0 {
             charge.set(writer.memory_bytes() as u64);

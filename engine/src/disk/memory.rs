@@ -4,9 +4,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
+
 use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::Result;
-use crate::pool::Reservation;
 
 /// The contents of a file, as one chunk per write.
 #[derive(Default)]
@@ -119,13 +120,14 @@ impl DiskFile for MemoryDisk {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_memory::Pool;
+
     use super::MemoryFile;
-    use crate::pool::Pool;
 
     #[test]
     fn reads_cross_chunks_and_stop_at_the_end() {
         let pool = Pool::new("pool", 0);
-        let chunk = |text: &str| (text.as_bytes().to_vec(), pool.reserve(0).expect("reservation failed"));
+        let chunk = |text: &str| (text.as_bytes().to_vec(), pool.empty());
         let file = MemoryFile { chunks: ["abc", "def", "g"].map(chunk).into() };
         for (offset, length, expected) in [(0, 2, "ab"), (2, 5, "cdefg"), (3, 9, "defg"), (u64::MAX, 1, "")] {
             assert_eq!(file.read(offset, length), expected.as_bytes());

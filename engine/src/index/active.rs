@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_memory::Reservation;
 use tidemark_model::FieldType;
 
 use super::slots::Slots;
@@ -22,7 +23,6 @@ use super::tag_hashes::{TAG_HASH_BYTES_PER_SERIES, TagHashes};
 use crate::data::batch::shared_prefix;
 use crate::data::{Batch, Field, FieldSet, RowLayoutRef, SeriesTable};
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
-use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
 
@@ -91,7 +91,7 @@ pub struct ActiveIndex {
     series_seen: Vec<u64>,
     layouts_seen: Vec<u64>,
     /// Set once only readers keep the index alive.
-    pub(crate) pinned_charge: Option<MemoryCharge>,
+    pub(crate) pinned_charge: Option<Reservation>,
 }
 
 /// Sets a bit. Returns true if it was previously clear.

@@ -21,12 +21,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
 use hashbrown::{HashMap, HashSet};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_model::FieldType;
 
 pub use super::group_types::{FieldDefinition, GroupTypes, UnknownFields};
 use super::group_types::{KnownType, MeasurementFields};
 use crate::data::{Batch, FieldSet, IdSet, ShardGroupId};
-use crate::pool::{MemoryCharge, Pool};
 
 /// The cache keeps this fraction of the index pool, which leaves most of it to the active series. Its largest
 /// group does not count, so that one above the limit is not read again for every write. For the same reason,
@@ -57,7 +57,7 @@ pub struct FieldTypes {
     evictions: VecDeque<(ShardGroupId, u64)>,
     /// The total size of `groups`.
     bytes: u64,
-    charge: Option<MemoryCharge>,
+    charge: Option<Reservation>,
     /// Counts the uses of groups, to order them for eviction.
     clock: Cell<u64>,
     /// Number of times that types were removed. See [`fetch_types`].
@@ -137,7 +137,7 @@ pub struct TypeCheck {
 impl FieldTypes {
     /// Creates a cache that is charged to the index pool.
     pub(crate) fn new(pool: &Pool) -> Self {
-        Self { charge: Some(MemoryCharge::new(pool)), ..Self::default() }
+        Self { charge: Some(pool.empty()), ..Self::default() }
     }
 
     /// Returns a group's types, and marks them as recently used.
@@ -356,7 +356,7 @@ impl FieldTypes {
 
     /// Changes a group and accounts for its new size. Every change goes through here.
     fn update(&mut self, group: ShardGroupId, change: impl FnOnce(&mut CachedGroup)) {
-        let pool_bytes = self.charge.as_ref().map_or(u64::MAX, |charge| charge.pool().max());
+        let pool_bytes = self.charge.as_ref().map_or(u64::MAX, |charge| charge.account().limit());
         let cached = self.groups.entry(group).or_insert_with(|| {
             // The group is active if the pool would have had room to keep it.
             let age = self.evictions.iter().position(|(id, _)| *id == group);

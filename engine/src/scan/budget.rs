@@ -5,7 +5,8 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::account::Charge;
+use tidemark_memory::{QueryAccount, Reservation};
+
 use crate::error::{Error, Result};
 use crate::limits::CHUNK_BYTES_MAX;
 
@@ -18,13 +19,13 @@ pub(crate) struct Budget {
     target: u64,
     /// The bound of [`Self::reserve`]: the limit or the target.
     max: u64,
-    charge: RefCell<Charge>,
+    charge: RefCell<Reservation<QueryAccount>>,
 }
 
 impl Budget {
-    pub(crate) fn new(limit: u64, charge: Option<Charge>) -> Self {
+    pub(crate) fn new(limit: u64, charge: Option<Reservation<QueryAccount>>) -> Self {
         let charge = charge.unwrap_or_default();
-        let target = charge.account().map_or(limit, |account| account.scan_target().min(limit));
+        let target = charge.account().scan_target().min(limit);
         Self { used: Cell::new(0), peak: Cell::new(0), limit, target, max: limit, charge: charge.into() }
     }
 
@@ -41,18 +42,22 @@ impl Budget {
     /// Returns an empty budget with the same bounds, for memory that must not make this one's buffers
     /// smaller. Returns `None` if there is no account to charge.
     pub(crate) fn sibling(&self) -> Option<Self> {
-        let charge = Charge::new(self.charge.borrow().account()?.clone());
+        let charge = Some(self.charge()).filter(|charge| !charge.account().is_unlimited())?;
         Some(Self { max: self.max, ..Self::new(self.limit, Some(charge)) })
     }
 
     /// Returns an empty charge to the same account.
-    pub(crate) fn charge(&self) -> Charge {
+    pub(crate) fn charge(&self) -> Reservation<QueryAccount> {
         self.charge.borrow().sibling()
     }
 
     /// Replaces `charge` with one for rows that have just been decoded, if they are large.
     #[inline]
-    pub(crate) fn charge_working_copies(&self, charge: &mut Option<Charge>, bytes: u64) -> Result<()> {
+    pub(crate) fn charge_working_copies(
+        &self,
+        charge: &mut Option<Reservation<QueryAccount>>,
+        bytes: u64,
+    ) -> Result<()> {
         *charge = None;
         *charge = self.charge.borrow().for_working_copies(bytes)?;
         Ok(())
@@ -63,7 +68,7 @@ impl Budget {
         (self.target as usize / 8).clamp(CHUNK_BYTES_MAX / 8, CHUNK_BYTES_MAX)
     }
 
-    /// Reserves `bytes`. Fails like a [`Charge`].
+    /// Reserves `bytes`. Fails like a reservation of the query.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
         self.reserve_within(bytes, self.max)
     }
@@ -118,7 +123,7 @@ impl Budget {
     /// Returns whether `error` calls for a slower method that needs less memory. That would add to an
     /// overload, so a query that can still start over waits its turn instead.
     pub(crate) fn should_fall_back(&self, error: &Error) -> bool {
-        let is_committed = self.charge.borrow().account().is_some_and(|account| account.is_committed());
+        let is_committed = self.charge.borrow().account().is_committed();
         matches!(error, Error::Budget { .. }) || (is_committed && *error == Error::QUERY_POOL_FULL)
     }
 

@@ -57,7 +57,8 @@ pub(crate) mod window;
 
 use std::collections::VecDeque;
 
-use crate::account::Charge;
+use tidemark_memory::{QueryAccount, Reservation};
+
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::shard::ShardReadView;
@@ -114,7 +115,7 @@ impl<D: Disk> Scan<D> {
     pub async fn start(
         views: Vec<ShardReadView<D>>,
         request: ScanRequest,
-        charge: Option<Charge>,
+        charge: Option<Reservation<QueryAccount>>,
     ) -> Result<Self> {
         Self::open(&views, request, charge).await
     }
@@ -124,7 +125,7 @@ impl<D: Disk> Scan<D> {
     pub async fn from_sources(
         shards: Vec<ShardSources<D>>,
         request: ScanRequest,
-        charge: Option<Charge>,
+        charge: Option<Reservation<QueryAccount>>,
     ) -> Result<Self> {
         Self::open(&shards, request, charge).await
     }
@@ -132,7 +133,7 @@ impl<D: Disk> Scan<D> {
     async fn open(
         shards: &[impl ShardFiles<D>],
         mut request: ScanRequest,
-        charge: Option<Charge>,
+        charge: Option<Reservation<QueryAccount>>,
     ) -> Result<Self> {
         request.validate()?;
         YieldBudget::new().consume(COLUMN_NS * request.columns.len() as u64).await;

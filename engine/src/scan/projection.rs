@@ -8,13 +8,13 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 use smallvec::SmallVec;
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::{FieldType, series_key};
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::request::{Groups, ScanChunk, ScanColumn, ScanGroup, ScanRequest};
 use super::source::{Block, Sources, StoredRows};
-use crate::account::Charge;
 use crate::data::{Bitmap, Column, ColumnData, Rows, StringColumn, TagNames};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -77,7 +77,7 @@ pub(crate) struct Batch {
     /// The columns that a derivation has replaced.
     underived: Vec<Column>,
     /// Set while the rows are large.
-    pub charge: Option<Charge>,
+    pub charge: Option<Reservation<QueryAccount>>,
     /// True once the buffers have grown too large to keep without a charge.
     pub was_large: bool,
 }

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::rc::Rc;
 
+use tidemark_memory::Pool;
 use tidemark_model::{FieldType, TimeRange, series_key};
 
 use crate::cache::{Cache, ReadProgress, ReadSelection, RowStats, SeriesReader, max_rows_per_part};
@@ -15,7 +16,6 @@ use crate::data::{FieldSet, Rows, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::index::tag_filter::TagMatcher;
 use crate::index::tag_hashes::retain_candidates;
-use crate::pool::Pool;
 use crate::task::{YieldBudget, sorted};
 
 /// Maximum steps of a read that does not yield, which then takes about one time slice of a query.
@@ -297,7 +297,7 @@ impl CacheView {
 
     /// Returns the pool that is charged for a generation that the shard has released, if the view has one.
     pub(crate) fn pinned_pool(&self) -> Option<Pool> {
-        self.caches().find_map(|cache| Some(cache.borrow().pinned_charge.as_ref()?.pool().clone()))
+        self.caches().find_map(|cache| Some(cache.borrow().pinned_charge.as_ref()?.account().clone()))
     }
 
     /// Returns the combined size of both generations.

@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use hashbrown::{HashMap, HashSet};
+use tidemark_memory::Reservation;
 use tidemark_model::series_key;
 
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::pool::MemoryCharge;
 use crate::task::{LocalMutex, YieldBudget};
 
 /// The most files that one update reads. Each takes about 0.2 ms of CPU time.
@@ -24,7 +24,7 @@ pub(crate) struct MeasurementTally {
     names: RefCell<HashMap<u64, Sighting>>,
     /// The unique IDs of the files whose names have been added.
     counted: RefCell<HashSet<u64>>,
-    charge: RefCell<MemoryCharge>,
+    charge: RefCell<Reservation>,
     update_lock: LocalMutex,
 }
 
@@ -36,7 +36,7 @@ struct Sighting {
 }
 
 impl MeasurementTally {
-    pub(crate) fn new(charge: MemoryCharge) -> Self {
+    pub(crate) fn new(charge: Reservation) -> Self {
         let (names, counted, update_lock) = Default::default();
         Self { names, counted, charge: RefCell::new(charge), update_lock }
     }

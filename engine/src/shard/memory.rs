@@ -4,11 +4,12 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
+
 use crate::cache::Cache;
 use crate::compact::manifest::Manifest;
 use crate::compact::tombstone::Tombstone;
 use crate::index::active::ActiveIndex;
-use crate::pool::MemoryCharge;
 use crate::tsm::BlockCache;
 
 /// The most memory that an idle shard holds, without its files, tombstones and replication state.
@@ -21,7 +22,7 @@ const REPLICA_BYTES: usize = 768;
 const SPAN_COPIES: usize = 4;
 
 pub(super) struct ShardMemory {
-    _resident: MemoryCharge,
+    _resident: Reservation,
     /// The part of the charge that is for tombstones.
     pub tombstone_bytes: usize,
     cache: Rc<BlockCache>,

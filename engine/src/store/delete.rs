@@ -217,7 +217,7 @@ impl<D: Disk> Store<D> {
     fn can_copy_cache(&self, shard: &Shard<D>) -> bool {
         let pool = &self.0.pools.write;
         !self.0.replay.has_unchecked.get()
-            && pool.used() <= pool.max().saturating_add(pool.max() / 4)
+            && pool.used() <= pool.limit().saturating_add(pool.limit() / 4)
             && shard.cache_size().row_bytes < CACHE_GENERATION_BYTES_MAX / 3
     }
 

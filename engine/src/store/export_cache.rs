@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,7 +28,6 @@ use crate::data::Version;
 use crate::disk::memory::{MemoryDisk, MemoryFile};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::error::{Error, Result};
-use crate::pool::Reservation;
 use crate::shard::{CacheView, FileSet, Shard};
 use crate::tsm::BlockCache;
 use crate::tsm::footer::FOOTER_BYTES;
@@ -117,9 +117,10 @@ impl<D: Disk> Store<D> {
         let pools = &self.0.pools;
         loop {
             if let Some(pool) = [&pools.compaction, &pools.write].into_iter().find(|it| it.free() >= bytes) {
-                return pool.reserve(bytes);
+                return Ok(pool.try_reserve(bytes)?);
             }
-            let (mut exports, full) = (self.0.exports.borrow_mut(), pools.compaction.full_error());
+            let (mut exports, full) =
+                (self.0.exports.borrow_mut(), Error::from(pools.compaction.full_error()));
             let holds_memory = |it: &&mut Export<D>| it.cache_files.iter().any(|file| file.contents.is_ok());
             let Some(oldest) = exports.iter_mut().filter(holds_memory).min_by_key(|it| it.expires_at_ns)
             else {

@@ -27,6 +27,7 @@ impl<D: Disk> Store<D> {
         let work_list = WorkList::new();
         let shards =
             options.shards.iter().map(|it| (it.shard, work_list.register(Shard::new(*it)))).collect();
+        let [cached_rows, cached_index] = [&pools.write, &pools.index].map(|pool| pool.empty().into());
         let fields = Rc::new(RefCell::new(FieldTypes::new(&pools.index)));
         let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
@@ -58,6 +59,8 @@ impl<D: Disk> Store<D> {
             removals: Removals::default(),
             exports: RefCell::new(Vec::new()),
             cache_size: Cell::default(),
+            cached_rows,
+            cached_index,
             yield_budget: YieldBudget::new(),
             read_only_error: OnceCell::new(),
             became_read_only: Signal::new(),

@@ -52,13 +52,13 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether writes must wait for a snapshot. Field types do not count, because it frees none.
     pub(super) fn is_index_full(&self) -> bool {
-        self.0.cache_size.get().index_bytes >= self.0.pools.index.max()
+        self.0.cache_size.get().index_bytes >= self.0.pools.index.limit()
     }
 
     /// Returns whether the index pool calls for a snapshot. Active series may always use half of the pool.
     pub(super) fn is_index_nearly_full(&self) -> bool {
         let pool = &self.0.pools.index;
-        pool.used() >= pool.max() / 4 * 3 && self.0.cache_size.get().index_bytes >= pool.max() / 2
+        pool.used() >= pool.limit() / 4 * 3 && self.0.cache_size.get().index_bytes >= pool.limit() / 2
     }
 
     /// Updates the pool accounting to match the shard's current cache size.
@@ -73,10 +73,6 @@ impl<D: Disk> Store<D> {
     fn set_charged_size(&self, shard: &Shard<D>, current: CacheSize) {
         let previous = shard.charged_size.replace(current);
         let inner = &*self.0;
-        inner.pools.write.charge(current.row_bytes);
-        inner.pools.write.release(previous.row_bytes);
-        inner.pools.index.charge(current.index_bytes);
-        inner.pools.index.release(previous.index_bytes);
         let total = inner.cache_size.get();
         inner.cache_size.set(CacheSize {
             rows: total.rows + current.rows - previous.rows,
@@ -84,5 +80,7 @@ impl<D: Disk> Store<D> {
             row_bytes: total.row_bytes + current.row_bytes - previous.row_bytes,
             index_bytes: total.index_bytes + current.index_bytes - previous.index_bytes,
         });
+        inner.cached_rows.borrow_mut().set(inner.cache_size.get().row_bytes);
+        inner.cached_index.borrow_mut().set(inner.cache_size.get().index_bytes);
     }
 }

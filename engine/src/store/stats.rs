@@ -25,16 +25,16 @@ impl<D: Disk> Store<D> {
         }
         let pools = &inner.pools;
         stats.write_pool_used_now = pools.write.used();
-        stats.write_pool_max_now = pools.write.max();
-        stats.write_pool_rejections = pools.write.peak_and_rejections().1;
+        stats.write_pool_max_now = pools.write.limit();
+        stats.write_pool_rejections = pools.write.rejections();
         stats.index_pool_used_now = pools.index.used();
-        stats.index_pool_max_now = pools.index.max();
-        stats.index_pool_rejections = pools.index.peak_and_rejections().1;
+        stats.index_pool_max_now = pools.index.limit();
+        stats.index_pool_rejections = pools.index.rejections();
         stats.compaction_pool_used_now = pools.compaction.used();
-        stats.compaction_pool_max_now = pools.compaction.max();
-        stats.compaction_pool_peak_now = pools.compaction.peak_and_rejections().0;
+        stats.compaction_pool_max_now = pools.compaction.limit();
+        stats.compaction_pool_peak_now = pools.compaction.peak();
         stats.block_cache_bytes_now = inner.block_cache.bytes() as u64;
-        stats.block_cache_max_now = pools.block_cache.max();
+        stats.block_cache_max_now = pools.block_cache.limit();
         (stats.block_cache_hits, stats.block_cache_misses) = inner.block_cache.hits_and_misses();
         (stats.tsm_reads, stats.tsm_read_bytes) = inner.block_cache.open_files().reads_and_bytes();
         stats.compactions_now = u64::from(inner.background.has_compaction());

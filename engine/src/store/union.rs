@@ -25,7 +25,6 @@ use crate::data::replica_state::ReplicaState;
 use crate::data::{Imports, Rows, ShardRef, Version};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
@@ -196,7 +195,7 @@ impl<D: Disk> Store<D> {
         writer: &mut TsmWriter<D>,
         select: &mut dyn FnMut(Vec<Chunk>) -> Vec<Rows>,
     ) -> Result<()> {
-        let (yield_budget, mut charge) = (&self.0.yield_budget, MemoryCharge::new(&self.0.pools.compaction));
+        let (yield_budget, mut charge) = (&self.0.yield_budget, self.0.pools.compaction.empty());
         while let Some(key) = reader.next_key() {
             writer.begin_series(&key)?;
             while let Some(chunks) = reader.next_rows(&key, yield_budget).await? {

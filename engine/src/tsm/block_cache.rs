@@ -14,17 +14,17 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use hashbrown::HashMap;
+use tidemark_memory::{Pool, Reservation};
 use tidemark_model::series_key;
 
 use super::cache_entries::CacheEntries;
 pub use super::cache_entries::CacheEntry;
 use super::catalog::{Catalog, FileMeasurement};
-use super::evictable::{self, Charged, LoadGate, SlotPool, charge_to};
+use super::evictable::{self, Charged, LoadGate, SlotPool};
 use super::eviction::Stamp;
 use super::extent::Extent;
 use super::open_file::OpenFiles;
 use super::shared_catalog::SharedCatalog;
-use crate::pool::{MemoryCharge, Pool};
 use crate::task::Signal;
 
 /// Data that was read ahead may take one part in this many of the room for new entries. It must stay cached
@@ -98,16 +98,16 @@ impl BlockCache {
     }
 
     /// Charges state that lasts as long as a shard or file.
-    pub(crate) fn charge_resident(&self, bytes: usize) -> MemoryCharge {
-        let charge = charge_to(&self.resident, bytes);
+    pub(crate) fn charge_resident(&self, bytes: usize) -> Reservation {
+        let charge = self.resident.charge(bytes as u64);
         self.make_room(0);
         charge
     }
 
     /// Charges state that lasts as long as its readers. They are usually done soon, so nothing is evicted
     /// before the next insert.
-    pub(crate) fn charge_pinned(&self, bytes: usize) -> MemoryCharge {
-        charge_to(&self.pinned, bytes)
+    pub(crate) fn charge_pinned(&self, bytes: usize) -> Reservation {
+        self.pinned.charge(bytes as u64)
     }
 
     /// Evicts metadata down to its share. Returns false if too much of it is pinned.

@@ -6,15 +6,14 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_memory::Pool;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::catalog::FileMeasurement;
-use super::evictable::charge_to;
 use super::eviction::{EvictionQueues, Stamp};
 use super::extent::Extent;
 use super::index::IndexPage;
 use super::tag_page::TagPage;
-use crate::pool::Pool;
 
 /// Memory overhead per entry: its header, and its part of the tables, which are a third empty on average.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
@@ -153,6 +152,6 @@ impl CacheEntries {
             (_, Some(extent)) if Rc::strong_count(extent) > 1 => &extent.charge,
             _ => return,
         };
-        charge.get_or_init(|| charge_to(pinned, entry.memory_bytes() - ENTRY_OVERHEAD_BYTES));
+        charge.get_or_init(|| pinned.charge((entry.memory_bytes() - ENTRY_OVERHEAD_BYTES) as u64));
     }
 }

@@ -7,7 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::{Rc, Weak};
 
-use crate::pool::{MemoryCharge, Pool};
+use tidemark_memory::{Pool, Reservation};
+
 use crate::task::Signal;
 
 /// Eviction gives up after this many pinned values in a row.
@@ -19,7 +20,7 @@ const LOADING_BYTES_MAX: u64 = 512 << 10;
 /// A value that is charged to a pool for as long as it lives.
 pub(crate) struct Charged<T> {
     value: T,
-    charge: Option<(Pool, Cell<u64>)>,
+    charge: Option<RefCell<Reservation>>,
 }
 
 impl<T> Charged<T> {
@@ -29,17 +30,9 @@ impl<T> Charged<T> {
     }
 
     pub(super) fn grow(&self, more: usize) {
-        if let Some((pool, bytes)) = &self.charge {
-            pool.charge(more as u64);
-            bytes.set(bytes.get() + more as u64);
-        }
-    }
-}
-
-impl<T> Drop for Charged<T> {
-    fn drop(&mut self) {
-        if let Some((pool, bytes)) = &self.charge {
-            pool.release(bytes.get());
+        if let Some(mut charge) = self.charge.as_ref().map(RefCell::borrow_mut) {
+            let bytes = charge.bytes() + more as u64;
+            charge.set(bytes);
         }
     }
 }
@@ -50,13 +43,6 @@ impl<T> Deref for Charged<T> {
     fn deref(&self) -> &T {
         &self.value
     }
-}
-
-/// Returns a charge of `bytes`, which may exceed the pool's limit.
-pub(crate) fn charge_to(pool: &Pool, bytes: usize) -> MemoryCharge {
-    let mut charge = MemoryCharge::new(pool);
-    charge.set(bytes as u64);
-    charge
 }
 
 /// Holds a value until it is evicted.
@@ -126,7 +112,7 @@ impl SlotPool {
 
     /// Replaces the value of `slot`. `heap_bytes` is the memory that `value` refers to.
     pub(super) fn fill<T: 'static>(&self, slot: &Rc<Slot<T>>, value: T, heap_bytes: usize) -> Rc<Charged<T>> {
-        let value = Rc::new(Charged { value, charge: Some((self.pool.clone(), Cell::new(0))) });
+        let value = Rc::new(Charged { value, charge: Some(self.pool.empty().into()) });
         value.grow(heap_bytes + size_of::<Charged<T>>() + 3 * size_of::<Weak<dyn Evictable>>());
         if slot.value.replace(Some(value.clone())).is_none() {
             let mut filled = self.filled.borrow_mut();
@@ -143,7 +129,7 @@ impl SlotPool {
     /// Evicts values down to the limit, and returns whether that succeeded. `ceded` bytes lower the limit by
     /// up to half. One value always stays, so that even one above the limit is not read for every use.
     pub(super) fn trim(&self, ceded: u64) -> bool {
-        let (limit, mut pinned_probes) = (self.pool.max() - ceded.min(self.pool.max() / 2), 0);
+        let (limit, mut pinned_probes) = (self.pool.limit() - ceded.min(self.pool.limit() / 2), 0);
         while self.pool.used() > limit {
             let mut filled = self.filled.borrow_mut();
             if filled.len() <= 1 || pinned_probes == PINNED_PROBES_MAX {

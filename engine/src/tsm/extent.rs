@@ -5,8 +5,9 @@ use std::cell::{Cell, OnceCell};
 use std::ops::Range;
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
+
 use crate::checksum;
-use crate::pool::MemoryCharge;
 
 /// The bitmap of verified chunks has a bit for one byte in this many, and so takes 3% of the extent. A chunk
 /// that is too short to contain such a byte is verified on every use.
@@ -18,7 +19,7 @@ pub struct Extent {
     bytes: Box<[u8]>,
     verified: Box<[Cell<u8>]>,
     /// Set if the extent was evicted from the block cache while in use.
-    pub(super) charge: OnceCell<MemoryCharge>,
+    pub(super) charge: OnceCell<Reservation>,
 }
 
 impl Extent {

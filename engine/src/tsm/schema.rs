@@ -13,6 +13,7 @@
 use std::cell::OnceCell;
 
 use hashbrown::HashMap;
+use tidemark_memory::Reservation;
 use tidemark_model::FieldType;
 use tidemark_model::varint::put_prefixed;
 
@@ -22,7 +23,6 @@ use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
 use crate::data::versions::is_version_column;
 use crate::index::fields::FieldDefinition;
-use crate::pool::MemoryCharge;
 
 const MALFORMED: DecodeError = DecodeError("invalid schema");
 
@@ -65,7 +65,7 @@ pub struct Schema {
     by_name: HashMap<Vec<u8>, u32>,
     /// Field IDs sorted by measurement. Built on first use, which must come after all fields have been added.
     by_measurement: OnceCell<Vec<u32>>,
-    pub(super) charge: Option<MemoryCharge>,
+    pub(super) charge: Option<Reservation>,
 }
 
 impl Schema {

@@ -1,6 +1,6 @@
 //! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
-//! A body is charged as it arrives, and waits if its [pool](crate::pool) is busy. It claims its length, or a
+//! A body is charged as it arrives, and waits if its [pool](tidemark_memory::Pool) is busy. It claims its length, or a
 //! quarter of the pool if that is unknown. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
@@ -14,12 +14,12 @@ use flate2::write::MultiGzDecoder;
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::body::{Body as _, Incoming};
+use tidemark_memory::Reservation;
 
 use super::Cancellation;
 use super::connection::Connection;
 use crate::error::{Error, Result};
 use crate::limits::{BODY_STEP_BYTES, INFLATE_STATE_BYTES, INFLATE_STEP_BYTES};
-use crate::pool::Reservation;
 
 /// How a body is compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -215,7 +215,7 @@ impl BodyChunks {
         if self.bytes > self.bytes_max {
             return Err(Error::TooLarge { bytes_max: self.bytes_max });
         }
-        let expected = self.length.unwrap_or(self.reservation.pool().limit() / 4).min(self.bytes_max);
+        let expected = self.length.unwrap_or(self.reservation.account().limit() / 4).min(self.bytes_max);
         // Geometric growth keeps the copying linear.
         let step = (3 * self.bytes).min(BODY_STEP_BYTES).max(self.bytes / 4);
         self.capacity =

@@ -1,9 +1,11 @@
 //! The charges for the buffers of one HTTP connection. hyper owns them, so their sizes are inferred from its
 //! reads and writes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
-use crate::budget::{Budget, Charge, Usage};
+use tidemark_memory::Reservation;
+
+use crate::budget::{Budget, ConnectionAccount, Usage};
 use crate::limits::READ_BUFFER_BYTES_MAX;
 
 /// The initial size of hyper's read buffer and of its buffer for response heads.
@@ -16,13 +18,13 @@ const BASE_BYTES: usize = 3 * INITIAL_BUFFER_BYTES + (4 << 10);
 const SHORT_HEAD_BYTES_MAX: usize = 8 << 10;
 
 /// The window, hash tables and unsent output of a gzip encoder.
-const ENCODER_BYTES: usize = 512 << 10;
+const ENCODER_BYTES: u64 = 512 << 10;
 
 pub(super) struct ConnectionMemory {
-    buffers: Charge,
+    buffers: RefCell<Reservation<ConnectionAccount>>,
     /// Output that the socket has not accepted.
-    unsent: Charge,
-    encoder: Charge,
+    unsent: RefCell<Reservation<ConnectionAccount>>,
+    encoder: RefCell<Reservation<ConnectionAccount>>,
     /// The largest size that hyper's read buffer has had.
     read_buffer_bytes: Cell<usize>,
     /// Bytes of the next request's head that hyper has received.
@@ -32,9 +34,9 @@ pub(super) struct ConnectionMemory {
 impl ConnectionMemory {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
-            buffers: budget.charge(Usage::Request, 0),
-            unsent: budget.charge(Usage::Refusable, 0),
-            encoder: budget.charge(Usage::Refusable, 0),
+            buffers: budget.charge(Usage::Request, 0).into(),
+            unsent: budget.charge(Usage::Refusable, 0).into(),
+            encoder: budget.charge(Usage::Refusable, 0).into(),
             read_buffer_bytes: Cell::new(INITIAL_BUFFER_BYTES),
             head_bytes: Cell::new(0),
         }
@@ -42,25 +44,33 @@ impl ConnectionMemory {
 
     /// Charges for a new instance of hyper, and `extra_bytes` for the stream and the handler.
     pub(super) fn allocate(&self, extra_bytes: usize) {
-        self.buffers.move_to(Usage::Request);
-        self.buffers.set(BASE_BYTES + extra_bytes);
+        self.move_to(Usage::Request);
+        self.buffers.borrow_mut().set((BASE_BYTES + extra_bytes) as u64);
         self.read_buffer_bytes.set(INITIAL_BUFFER_BYTES);
         self.head_bytes.set(0);
     }
 
+    /// Changes the usage of the buffers, even if the new one has no room.
+    fn move_to(&self, usage: Usage) {
+        let mut buffers = self.buffers.borrow_mut();
+        if buffers.account().usage() != usage {
+            *buffers = buffers.account().budget().charge(usage, buffers.bytes() as usize);
+        }
+    }
+
     pub(super) fn release(&self) {
-        self.buffers.set(0);
+        self.buffers.borrow_mut().set(0);
     }
 
     pub(super) fn is_contended(&self) -> bool {
-        self.buffers.is_contended()
+        self.buffers.borrow().account().is_contended()
     }
 
     /// Frees the connection's place among the writes. Returns false if there is no room elsewhere.
     pub(super) fn admit_refusable(&self) -> bool {
-        let has_room = self.buffers.budget().has_room(Usage::Refusable);
+        let has_room = self.buffers.borrow().account().budget().has_room(Usage::Refusable);
         if has_room {
-            self.buffers.move_to(Usage::Refusable);
+            self.move_to(Usage::Refusable);
         }
         has_room
     }
@@ -71,13 +81,13 @@ impl ConnectionMemory {
         let (head_bytes, known_bytes) = (self.head_bytes.get(), self.read_buffer_bytes.get());
         if head_bytes + spare_bytes > known_bytes {
             // The handler may still hold the previous buffer.
-            self.buffers.add(2 * (head_bytes + spare_bytes - known_bytes));
+            let Ok(()) = self.buffers.borrow_mut().grow(2 * (head_bytes + spare_bytes - known_bytes) as u64);
             self.read_buffer_bytes.set(head_bytes + spare_bytes);
         }
         if head_bytes > SHORT_HEAD_BYTES_MAX && !self.admit_refusable() {
             return None;
         }
-        Some(match self.buffers.budget().is_ample() {
+        Some(match self.buffers.borrow().account().budget().is_ample() {
             true => spare_bytes,
             // hyper doubles its buffer, a power of two, whenever a read fills it.
             false => spare_bytes.min((1 << self.read_buffer_bytes.get().ilog2()) - 1),
@@ -90,19 +100,19 @@ impl ConnectionMemory {
 
     /// Charges for blocked output, up to what hyper queues. A larger chunk is charged by its producer.
     pub(super) fn set_unsent(&self, bytes: usize) {
-        self.unsent.set(bytes.min(READ_BUFFER_BYTES_MAX));
+        self.unsent.borrow_mut().set(bytes.min(READ_BUFFER_BYTES_MAX) as u64);
     }
 
     pub(super) fn begin_request(&self) {
         self.head_bytes.set(0);
-        self.buffers.move_to(Usage::Request);
+        self.move_to(Usage::Request);
     }
 
     pub(super) fn begin_compressing(&self) {
-        self.encoder.set(ENCODER_BYTES);
+        self.encoder.borrow_mut().set(ENCODER_BYTES);
     }
 
     pub(super) fn end_response(&self) {
-        self.encoder.set(0);
+        self.encoder.borrow_mut().set(0);
     }
 }

@@ -8,8 +8,9 @@
 
 use http::Request;
 use http::request::Parts;
+use tidemark_memory::Reservation;
 
-use crate::budget::{Budget, Charge, Usage};
+use crate::budget::{Budget, ConnectionAccount, Usage};
 use crate::error::{Error, Result};
 use crate::limits::{QUERY_OVERFLOW_BYTES_MAX, REQUEST_LINE_BYTES_MAX};
 
@@ -29,7 +30,7 @@ pub(super) struct QueryTail {
     encoded: Vec<u8>,
     /// Length in bytes before percent-encoding.
     unencoded_len: usize,
-    charge: Charge,
+    charge: Reservation<ConnectionAccount>,
 }
 
 impl QueryTail {
@@ -41,17 +42,17 @@ impl QueryTail {
         if self.unencoded_len > QUERY_OVERFLOW_BYTES_MAX {
             return Err(Error::TooLarge { bytes_max: QUERY_OVERFLOW_BYTES_MAX as u64 });
         }
-        if self.charge.is_contended() {
-            let (requested, limit) = (self.unencoded_len as u64, self.charge.budget().limit());
+        if self.charge.account().is_contended() {
+            let (requested, limit) = (self.unencoded_len as u64, self.charge.account().budget().limit());
             return Err(Error::PoolFull { requested, limit });
         }
         bytes.iter().for_each(|byte| put_encoded(&mut self.encoded, *byte));
-        self.charge.set(Self::COPIES * self.encoded.len());
+        self.charge.set((Self::COPIES * self.encoded.len()) as u64);
         Ok(())
     }
 
     /// Completes the request's query string. Keep the returned charge until the request has ended.
-    pub(crate) fn attach<B>(self, request: &mut Request<B>) -> Charge {
+    pub(crate) fn attach<B>(self, request: &mut Request<B>) -> Reservation<ConnectionAccount> {
         let start = request.uri().query().unwrap_or_default();
         let query = [start, &String::from_utf8_lossy(&self.encoded)].concat();
         request.extensions_mut().insert(LongQuery(query));

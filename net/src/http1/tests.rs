@@ -7,9 +7,9 @@ use std::rc::Rc;
 use futures_lite::future::{block_on, or, zip};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response, StatusCode};
+use tidemark_memory::Pool;
 
 use super::*;
-use crate::pool::Pool;
 use crate::socket::sim::{Faults, pair};
 
 /// Responds with the body's length and first bytes, or with the error.
@@ -39,7 +39,7 @@ fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String 
     block_on(async {
         let (mut client, server) = pair(seed, Faults { chunk_bytes_max: 4096, ..Faults::default() });
         let connections = Connections::new(Budget::unlimited(), || 0);
-        let pool = Pool::new(pool_bytes);
+        let pool = Pool::new("requests", pool_bytes);
         let serve = connections.serve(server, |_, request| echo(pool.clone(), bytes_max, request));
         let mut received = Vec::new();
         let client_task = async {
@@ -346,7 +346,7 @@ fn inactive_connection_times_out_in_each_phase() {
             let now_ms = Rc::new(Cell::new(0));
             let clock = Rc::clone(&now_ms);
             let connections = Connections::new(Budget::unlimited(), move || clock.get());
-            let pool = Pool::new(1 << 20);
+            let pool = Pool::new("requests", 1 << 20);
             let serve = connections.serve(server, |_, request| echo(pool.clone(), 1 << 20, request));
             let ticks = async {
                 client.write_all(sent).await.unwrap();
@@ -377,7 +377,7 @@ fn idle_time_counts_from_accept_not_from_the_last_tick() {
         let connections = Connections::new(Budget::unlimited(), move || clock.get());
         connections.tick();
         now_ms.set(60_000);
-        let pool = Rc::new(Pool::new(1));
+        let pool = Rc::new(Pool::new("requests", 1));
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
         let ticks = async {
             futures_lite::future::yield_now().await;
@@ -396,7 +396,7 @@ fn shutdown_closes_an_idle_connection() {
     block_on(async {
         let (_client, server) = pair(1, Faults::default());
         let connections = Connections::new(Budget::unlimited(), || 0);
-        let pool = Rc::new(Pool::new(1));
+        let pool = Rc::new(Pool::new("requests", 1));
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
         let (served, ()) = zip(serve, async {
             futures_lite::future::yield_now().await;

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::pool::{Pool, Reservation};
+use tidemark_memory::{Pool, Reservation};
 
 const TURNOVER_MS: u64 = 60_000;
 
@@ -27,7 +27,7 @@ pub(super) struct Upload {
 impl Upload {
     pub(super) fn set_charge(&self, reservation: &Reservation) {
         if reservation.bytes() >= HELD_BYTES_MIN {
-            self.charge.replace(Some((reservation.pool().clone(), reservation.bytes())));
+            self.charge.replace(Some((reservation.account().clone(), reservation.bytes())));
         }
     }
 

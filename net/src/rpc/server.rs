@@ -5,6 +5,8 @@ use std::future::{Future, poll_fn};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use tidemark_memory::{Pool, Reservation};
+
 use super::Clock;
 use super::driver::{ConnectionSide, Shared, drive_connection};
 use crate::error::Result;
@@ -12,7 +14,6 @@ use crate::mux::connection::FramedConnection;
 use crate::mux::handshake::RequestLimits;
 use crate::mux::server::{ServerEvent, ServerState};
 use crate::mux::{CloseReason, ResetCode};
-use crate::pool::{Pool, Reservation};
 use crate::socket::BoxStream;
 
 /// The server end of a connection.

@@ -7,12 +7,12 @@ use std::future::Future;
 use std::rc::Rc;
 
 use futures_lite::future::{block_on, or, poll_once, yield_now, zip};
+use tidemark_memory::Pool;
 
 use super::client::{Client, Request, RequestError};
 use super::server::{self, Server};
 use super::{Clock, perform_handshake};
 use crate::mux::handshake::{Handshake, HandshakeInfo, RequestLimits, Secret, TrafficClass};
-use crate::pool::Pool;
 use crate::socket::BoxStream;
 use crate::socket::sim::{Faults, pair};
 
@@ -101,7 +101,7 @@ async fn call_unary(client: &Client, method: u16, bytes: usize) -> Result<Vec<u8
 #[test]
 fn unary_and_streaming_responses_arrive_intact() {
     for seed in 0..20 {
-        let pool = Pool::new(1 << 20);
+        let pool = Pool::new("requests", 1 << 20);
         with_connection(seed, Faults::default(), pool.clone(), |client| async move {
             for bytes in [0, 1, 70_000, 1 << 20] {
                 assert_eq!(call_unary(&client, ECHO, bytes).await, Ok(vec![7; bytes]));
@@ -118,7 +118,7 @@ fn unary_and_streaming_responses_arrive_intact() {
 
 #[test]
 fn errors_report_whether_the_request_may_have_run() {
-    let pool = Pool::new(1_000);
+    let pool = Pool::new("requests", 1_000);
     let _held = pool.try_reserve(100).unwrap();
     with_connection(3, Faults::default(), pool, |client| async move {
         assert_eq!(call_unary(&client, ECHO, 1_000).await, Err(RequestError::Busy));
@@ -131,7 +131,7 @@ fn errors_report_whether_the_request_may_have_run() {
 
 #[test]
 fn unread_response_blocks_until_it_is_canceled() {
-    with_connection(4, Faults::default(), Pool::new(1 << 20), |client| async move {
+    with_connection(4, Faults::default(), Pool::new("requests", 1 << 20), |client| async move {
         let mut response = client.call_streaming(request(STREAM, 0)).unwrap();
         assert!(response.next().await.unwrap().is_some());
         for _ in 0..10_000 {
@@ -147,7 +147,7 @@ fn unread_response_blocks_until_it_is_canceled() {
 #[test]
 fn broken_connection_fails_every_call() {
     let faults = Faults { cut_after_bytes: Some(50_000), ..Faults::default() };
-    with_connection(5, faults, Pool::new(1 << 20), |client| async move {
+    with_connection(5, faults, Pool::new("requests", 1 << 20), |client| async move {
         let (partly_sent, fully_sent) =
             zip(call_unary(&client, ECHO, 200_000), call_unary(&client, ABORT + 96, 0)).await;
         assert!(matches!(partly_sent, Err(RequestError::NotSent(_))), "{partly_sent:?}");

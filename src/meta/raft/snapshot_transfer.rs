@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidemark_engine::binary_struct;
 use tidemark_engine::data::NodeId;
 use tidemark_engine::data::binary::{decode_prefix, encode};
-use tidemark_engine::pool::{Pool, Reservation};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 
 use super::transport::{RaftRpc, RaftTransport};
@@ -87,12 +87,12 @@ impl Assembler {
     }
 
     pub(super) fn receive(&mut self, piece: &Piece, now_ns: u64) -> Received {
-        if piece.total_bytes > self.pool.max() {
+        if piece.total_bytes > self.pool.limit() {
             return Received::TooLarge(piece.total_bytes);
         }
         if piece.offset == 0 && self.current.as_ref().is_none_or(|transfer| transfer.id != piece.transfer) {
             self.current = None;
-            self.current = self.pool.reserve(piece.total_bytes).ok().map(|charge| Transfer {
+            self.current = self.pool.try_reserve(piece.total_bytes).ok().map(|charge| Transfer {
                 id: piece.transfer,
                 total_bytes: piece.total_bytes,
                 message: Vec::with_capacity(piece.total_bytes as usize),
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(Vec::from_iter(outcomes).join(" "), expected);
         drop(charges);
         assembler.expire(IDLE_MAX_NS + 1);
-        assert!(assembler.pool.reserve(10).is_ok());
+        assert!(assembler.pool.try_reserve(10).is_ok());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::slice;
 use hashbrown::{HashMap, HashSet};
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
+use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 
 use super::catalog::Catalog;
@@ -16,7 +17,7 @@ use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
 use crate::compile::CompiledSelect;
 use crate::compile::walk::{lookback, reach};
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
 use crate::window::{MIN_TIME, Windows, time_range};
@@ -29,7 +30,7 @@ pub(super) struct Binder<'a> {
     /// `None` checks the statement as if no measurement existed.
     pub catalog: Option<Catalog<'a>>,
     pub context: &'a QueryContext,
-    pub memory: RefCell<Reservation>,
+    pub memory: RefCell<Reservation<QueryContext>>,
     /// The first type error in an extension.
     pub error: OnceCell<QueryError>,
     /// `None` unless the client asked for advice.

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
+use tidemark_memory::Reservation;
 
 use super::catalog::{Catalog, Pending, SchemaSource};
 use super::expr::{Position, exact_type};
@@ -14,7 +15,7 @@ use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
 use crate::compile::walk::{calls_any, is_newer_value, operands, top_bottom_refs};
 use crate::compile::{CompiledSelect, CompiledSource};
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result, bail};
 use crate::functions::table::Function;
 
@@ -24,7 +25,7 @@ pub(crate) struct BoundStatement {
     pub advice: Vec<String>,
     /// The first type error in an extension. The statement must not run if there is one.
     pub type_error: Option<QueryError>,
-    _memory: Reservation,
+    _memory: Reservation<QueryContext>,
 }
 
 /// Binds a statement. Without a `source`, no measurement exists.

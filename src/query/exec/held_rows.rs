@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::context::{QueryContext, Reservation};
+use tidemark_memory::Reservation;
+
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::steps::STEP_ROWS;
 use crate::rows::{self, RowBatch, column_bytes};
@@ -15,7 +17,7 @@ const FREE_NS: u64 = 60;
 pub(super) struct HeldRows {
     /// Each batch with its charge.
     batches: VecDeque<(RowBatch, u64)>,
-    pub memory: Reservation,
+    pub memory: Reservation<QueryContext>,
 }
 
 fn value_bytes(batch: &RowBatch) -> u64 {

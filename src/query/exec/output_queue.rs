@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use tidemark_engine::account::Charge;
+use tidemark_memory::{QueryAccount, Reservation};
 
 use super::project::{chunk_rows_with_tags, project};
 use crate::context::QueryContext;
@@ -22,7 +22,7 @@ pub(super) struct OutputQueue(VecDeque<Pending>);
 struct Pending {
     batch: RowBatch,
     next_row: usize,
-    charge: Option<Charge>,
+    charge: Option<Reservation<QueryAccount>>,
 }
 
 impl OutputQueue {

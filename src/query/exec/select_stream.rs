@@ -13,6 +13,7 @@ use futures_lite::future::or;
 use tidemark_engine::data::Column;
 use tidemark_engine::scan::request::Groups;
 use tidemark_influxql::ast::Fill;
+use tidemark_memory::Reservation;
 use tidemark_model::{FieldType, Value};
 
 use super::call_streams::CallStreams;
@@ -58,8 +59,8 @@ struct SeriesState<'a> {
     /// True if the remaining input of the series is ignored.
     is_limit_reached: bool,
     calls: Vec<CallState<'a>>,
-    /// The memory of `calls` that is currently counted against the query's budget.
-    tracked_bytes: i64,
+    /// The memory of `calls`.
+    memory: Reservation<QueryContext>,
     /// If the input was truncated, its first incomplete window and the number of windows of the subquery.
     truncation: Option<(i64, u64)>,
     /// The input, until the calls begin to fold it.
@@ -87,8 +88,7 @@ impl SeriesState<'_> {
                 self.calls[at].push(plan, batch, context).await?;
             }
         }
-        let used_bytes = self.calls.iter().map(CallState::bytes).sum::<u64>() as i64;
-        context.track_memory(used_bytes - std::mem::replace(&mut self.tracked_bytes, used_bytes))
+        self.memory.resize(self.calls.iter().map(CallState::bytes).sum())
     }
 
     /// Buffers rows, and begins to fold if that takes less memory or if the calls read separate streams.
@@ -287,7 +287,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             run: None,
             is_limit_reached: false,
             calls,
-            tracked_bytes: 0,
+            memory: Reservation::new(&self.context),
             truncation: None,
             buffered: self.may_fold.then(|| Box::new(SeriesMerge::new(plan, RowOrder::Time, &self.context))),
             offset_left: plan.offset,
@@ -311,7 +311,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 .await?;
         }
         let mut calls = std::mem::take(&mut state.calls);
-        let tracked_bytes = std::mem::take(&mut state.tracked_bytes);
         if calls.is_empty() {
             self.current_series = None;
             return Ok(());
@@ -333,13 +332,13 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             // `windows_max` bounds only one call. The values replace the state that is already counted, and
             // the join keeps only one list of timestamps.
             result_bytes += rows::column_bytes(&points.values);
-            self.context.check_memory(result_bytes.saturating_sub(tracked_bytes as u64))?;
+            self.context.check_memory(result_bytes.saturating_sub(state.memory.bytes()))?;
             call_results.push(results);
             self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
         calls.clear();
         self.spare_calls = calls;
-        self.context.track_memory(-tracked_bytes)?;
+        state.memory.shrink(state.memory.bytes());
         // As in InfluxDB, OFFSET and LIMIT count the results of each call separately.
         if call_results.len() > 1 {
             for results in &mut call_results {

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::data::Column;
+use tidemark_memory::Reservation;
 use tidemark_model::{FieldType, Value};
 
 use super::held_rows::HeldRows;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::float_at;
 use crate::functions::steps::in_steps;
@@ -28,7 +29,7 @@ pub(super) struct TotalsStream<'a> {
     rows: HeldRows,
     /// By column and window.
     sums: BTreeMap<(usize, i64), f64>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
     output: OutputQueue,
     context: QueryContext,
 }

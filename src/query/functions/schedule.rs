@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidemark_influxql::duration::{DAY, SECOND};
+use tidemark_memory::Reservation;
 
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::eval::ColumnExpr;
 use crate::window::{Interval, Windows};
@@ -32,7 +33,7 @@ pub(crate) struct SelectedTime<'a> {
     grid: Windows,
     /// The sorted spans of each UTC day that has been visited.
     days: BTreeMap<i64, Vec<Range<i64>>>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
 }
 
 impl<'a> SelectedTime<'a> {

@@ -1,7 +1,7 @@
 //! Collects the points of any series and measurements into batches, because each write waits for the disk.
 
-use tidemark_engine::account::Charge;
 use tidemark_engine::data::Column;
+use tidemark_memory::{QueryAccount, Reservation};
 
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
@@ -43,13 +43,13 @@ pub trait PointWriter {
 }
 
 /// Returns the size at which a batch is written. Like a scan's buffers, a batch only saves time.
-fn batch_bytes(charge: &Charge) -> u64 {
-    charge.account().map_or(BATCH_BYTES_MAX, |account| BATCH_BYTES_MAX.min(account.scan_target() / 4))
+fn batch_bytes(charge: &Reservation<QueryAccount>) -> u64 {
+    BATCH_BYTES_MAX.min(charge.account().scan_target() / 4)
 }
 
 /// Keeps the statement from starting over, and sets aside the memory for its writes.
-pub(super) fn commit(charge: &Charge) -> Result<()> {
-    Ok(charge.commit(ROWS_BYTES + batch_bytes(charge))?)
+pub(super) fn commit(charge: &Reservation<QueryAccount>) -> Result<()> {
+    Ok(charge.account().commit(ROWS_BYTES + batch_bytes(charge))?)
 }
 
 pub(super) struct Batches<'a, W> {
@@ -57,7 +57,7 @@ pub(super) struct Batches<'a, W> {
     target: PolicyName,
     context: &'a QueryContext,
     /// Covers the writer's batch.
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     /// The number of points that have been added.
     pub points: u64,
 }

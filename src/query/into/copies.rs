@@ -7,12 +7,13 @@ use std::slice;
 
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use tidemark_influxql::display::rfc3339;
+use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 
 use super::batches::PointRows;
 use crate::bind::catalog::Catalog;
 use crate::compile::compile;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::{Result, collision};
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
@@ -28,7 +29,7 @@ pub(super) async fn split_sources(
     source: &impl DataSource,
     statement: &SelectStatement,
     context: &StatementContext,
-    memory: &mut Reservation,
+    memory: &mut Reservation<QueryContext>,
 ) -> Result<Vec<Vec<Source>>> {
     let is_copy = statement.has_series_clauses()
         && (statement.slimit, statement.soffset) == (0, 0)
@@ -69,7 +70,7 @@ pub(super) struct CopyCheck<'a> {
     series: Option<Rc<SeriesId>>,
     /// The times that a later row of the series may repeat.
     times: BTreeSet<i64>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
 }
 
 impl<'a> CopyCheck<'a> {

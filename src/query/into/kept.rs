@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark_engine::account::Charge;
 use tidemark_engine::data::{Bitmap, Column};
 use tidemark_influxql::ast::{
     BinaryOp, DataType, Dimension, Expr, Field, Measurement, MeasurementName, SelectStatement, Source,
     VarRef, WildcardKind,
 };
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
 
 use crate::QueryContext;
@@ -64,7 +64,7 @@ pub(super) struct KeptFilter<'a> {
     /// The window and column of each result that `series` had before the statement wrote to it.
     stored: BTreeSet<(i64, usize)>,
     /// Covers `stored` and the visited windows.
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
 }
 
 impl<'a> KeptFilter<'a> {

@@ -10,9 +10,9 @@ use std::ops::Range;
 
 use tidemark_engine::data::Column;
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement};
+use tidemark_memory::Reservation;
 use tidemark_model::Value;
 
-use super::context::Reservation;
 use super::error::{QueryError, Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};

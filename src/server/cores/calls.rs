@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tidemark_engine::{Error, Result};
-use tidemark_net::pool::Reservation;
+use tidemark_memory::Reservation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::cancellation::{CancelledWork, cancel_channel, until_cancelled};
@@ -128,8 +128,8 @@ pub(super) mod tests {
 
     use futures_lite::future::{block_on, poll_once, zip};
     use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+    use tidemark_memory::Pool;
     use tidemark_model::TimeRange;
-    use tidemark_net::pool::Pool;
     use tidemark_runtime::RuntimeBackend;
 
     use super::*;
@@ -190,7 +190,7 @@ pub(super) mod tests {
         fn new() -> Self {
             let tasks = Rc::new(TaskCollector::default());
             let runtime = Runtime::new(tasks.clone());
-            Self { tasks, runtime, cancelled: CancelledWork::default(), credits: Pool::new(100) }
+            Self { tasks, runtime, cancelled: CancelledWork::default(), credits: Pool::new("credits", 100) }
         }
 
         fn send(&self, request: CoreRequest) -> (Message, PendingReply<'_>) {

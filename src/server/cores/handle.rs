@@ -10,16 +10,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::poll_once;
-use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::data::{NodeId, ShardId, Version};
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::{Error, Result};
+use tidemark_memory::{Pool, QueryAccount, QueryPool, Reservation, Urgency};
 use tidemark_meta::{ClusterMeta, ShardInfo, View};
-use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_query::encode::parallel::{EncodeJob, WORKERS_MAX};
-use tidemark_runtime::query_pool::{QueryPool, Urgency};
 use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
 use super::admission::Admission;
@@ -48,12 +46,13 @@ const PREWAKE_CORES_MAX: usize = 2;
 pub(super) trait RequestHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
-    fn scan(&self, request: ScanRequest, account: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>>;
+    fn scan(&self, request: ScanRequest, account: QueryAccount)
+    -> LocalFuture<Result<Box<dyn OnDemandScan>>>;
     /// Runs a scan and sends its batches until it finishes, or until `cancel` receives a message or closes.
     fn send_scan(
         &self,
         request: ScanRequest,
-        account: Account,
+        account: QueryAccount,
         batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()>;
@@ -62,7 +61,7 @@ pub(super) trait RequestHandler {
 /// A core's handle to all cores. Cheap to clone, and never leaves its core. Clones share the set of cancelled
 /// work, and the account to which reads are charged.
 #[derive(Clone)]
-pub struct Cores(Rc<Inner>, CancelledWork, Option<Account>);
+pub struct Cores(Rc<Inner>, CancelledWork, Option<QueryAccount>);
 
 struct Inner {
     index: usize,
@@ -115,8 +114,12 @@ impl Cores {
         let inner = Inner {
             index: endpoint.core,
             mailboxes: endpoint.senders.clone(),
-            credits: endpoint.senders.iter().map(|_| Pool::new(endpoint.memory.mailbox)).collect(),
-            field_credits: endpoint.senders.iter().map(|_| Pool::new(endpoint.memory.mailbox / 8)).collect(),
+            credits: endpoint.senders.iter().map(|_| Pool::new("mailbox", endpoint.memory.mailbox)).collect(),
+            field_credits: endpoint
+                .senders
+                .iter()
+                .map(|_| Pool::new("mailbox", endpoint.memory.mailbox / 8))
+                .collect(),
             memory: endpoint.memory,
             handler: OnceCell::new(),
             runtime,
@@ -498,7 +501,7 @@ impl Cores {
 
     /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
     /// statements' cancellations. Its reads are charged to `account`.
-    pub(crate) fn for_statement(&self, account: Account) -> Self {
+    pub(crate) fn for_statement(&self, account: QueryAccount) -> Self {
         Self(Rc::clone(&self.0), CancelledWork::default(), Some(account))
     }
 
@@ -507,13 +510,13 @@ impl Cores {
     }
 
     /// Returns the statement's account. Reads outside a statement are lookups that writes and deletes need.
-    pub(crate) fn account(&self) -> Account {
+    pub(crate) fn account(&self) -> QueryAccount {
         self.2.clone().unwrap_or_else(|| self.query_pool().open(Urgency::Essential).account())
     }
 
     /// Returns an empty charge to [`Self::account`].
-    pub(crate) fn charge(&self) -> Charge {
-        Charge::new(self.account())
+    pub(crate) fn charge(&self) -> Reservation<QueryAccount> {
+        Reservation::from(self.account())
     }
 
     /// Waits until the scans and requests cancelled through this handle have released their memory.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use tidemark_memory::QueryPool;
 use tidemark_runtime::SharedAtomics;
-use tidemark_runtime::query_pool::QueryPool;
 
 use super::admission::Admission;
 use super::clock::SharedClock;

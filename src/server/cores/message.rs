@@ -1,8 +1,8 @@
 //! The messages that travel through the mailboxes of the cores.
 
 use tidemark_engine::Result;
-use tidemark_engine::account::Account;
 use tidemark_engine::scan::request::ScanRequest;
+use tidemark_memory::QueryAccount;
 use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_query::encode::parallel::EncodeJob;
 
@@ -19,7 +19,7 @@ pub(super) enum Message {
     },
     Scan {
         request: ScanRequest,
-        account: Account,
+        account: QueryAccount,
         /// Whether the query has run long enough to be scheduled at lower priority.
         is_long: bool,
         batches: flume::Sender<Result<ScanBatch>>,

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use tidemark_engine::Error;
-use tidemark_engine::account::Charge;
 use tidemark_engine::data::replica_state::WatermarkAdvance;
 use tidemark_engine::data::{FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::{ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_model::TimeRange;
 use tidemark_query::Reject;
@@ -67,7 +67,7 @@ pub enum CoreRequest {
         /// If set, only these fields were dropped.
         fields: Option<FieldSet>,
     },
-    SchemaQuery(SchemaQuery, Charge),
+    SchemaQuery(SchemaQuery, Reservation<QueryAccount>),
     /// Returns the schema version if another node gets a lease on it. Core 0 only.
     GrantSchemaLease {
         holder: NodeId,

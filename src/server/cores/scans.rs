@@ -2,9 +2,9 @@
 
 use std::pin::Pin;
 
-use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_runtime::Runtime;
 
 use super::cancellation::{CancelledWork, cancel_channel};
@@ -30,7 +30,7 @@ pub(crate) struct ScanBatch {
     pub peak_bytes: u64,
     /// The memory of the chunks, which `charge` covers.
     pub bytes: u64,
-    pub charge: Charge,
+    pub charge: Reservation<QueryAccount>,
 }
 
 /// Returns the memory of `count` chunks with `value_bytes` in total.
@@ -45,7 +45,7 @@ pub(crate) fn batch_bytes(count: usize, value_bytes: u64) -> u64 {
 pub(super) async fn send_batch(
     batches: &flume::Sender<Result<ScanBatch>>,
     batch: ScanBatch,
-    account: &Account,
+    account: &QueryAccount,
 ) -> bool {
     let is_tight = batch.bytes > LARGE_BATCH_BYTES || account.used() > account.limit() / 2;
     let padding =
@@ -76,7 +76,7 @@ struct ChannelSource {
     batches: flume::Receiver<Result<ScanBatch>>,
     /// The unread chunks of the current batch.
     chunks: std::vec::IntoIter<ScanChunk>,
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     /// Whether the scan's last batch has been received.
     is_last: bool,
     peak_bytes: u64,
@@ -112,7 +112,7 @@ impl ScanStream {
         let source = ChannelSource {
             batches,
             chunks: Vec::new().into_iter(),
-            charge: Charge::default(),
+            charge: Reservation::default(),
             is_last: false,
             peak_bytes: 0,
             cancel_sender,
@@ -140,7 +140,7 @@ impl ScanStream {
     }
 
     /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
-    pub(crate) async fn next_batch(&mut self, account: &Account) -> Result<ScanBatch> {
+    pub(crate) async fn next_batch(&mut self, account: &QueryAccount) -> Result<ScanBatch> {
         match &mut self.0 {
             Source::OnDemand(scan) => next_batch(&mut **scan, account).await,
             Source::Channel(source) => source.next_batch().await,
@@ -156,7 +156,7 @@ impl ScanStream {
 }
 
 /// Collects the next batch of chunks from a scan.
-pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan, account: &Account) -> Result<ScanBatch> {
+pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan, account: &QueryAccount) -> Result<ScanBatch> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
     while !is_last && bytes < SCAN_BATCH_BYTES {
         match scan.next().await? {
@@ -167,7 +167,7 @@ pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan, account: &Account) -
             None => is_last = true,
         }
     }
-    let (bytes, mut charge) = (batch_bytes(chunks.len(), bytes), Charge::new(account.clone()));
+    let (bytes, mut charge) = (batch_bytes(chunks.len(), bytes), Reservation::new(account));
     charge.cover(charge.chunk_share(bytes))?;
     Ok(ScanBatch { chunks, is_last, peak_bytes: scan.peak_bytes(), bytes, charge })
 }

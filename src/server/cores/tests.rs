@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use tidemark_engine::account::Account;
 use tidemark_engine::data::{ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::store::{EntryKind, ForeignEntry};
 use tidemark_engine::{Error, Result};
+use tidemark_memory::QueryAccount;
 use tidemark_meta::{Command, View};
 use tidemark_runtime::{LocalFuture, Runtime};
 
@@ -39,14 +39,14 @@ impl RequestHandler for BlockedHandler {
         })
     }
 
-    fn scan(&self, _: ScanRequest, _: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
+    fn scan(&self, _: ScanRequest, _: QueryAccount) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         Box::pin(pending())
     }
 
     fn send_scan(
         &self,
         _: ScanRequest,
-        _: Account,
+        _: QueryAccount,
         _: flume::Sender<Result<ScanBatch>>,
         _: flume::Receiver<()>,
     ) -> LocalFuture<()> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flume::r#async::SendFut;
-use tidemark_engine::account::{Charge, ChargedBytes};
+use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::encode::parallel::EncodeQueue;
 use tidemark_query::encode::{EncodedRows, Encoder, Format, Options};
 use tidemark_query::error::{QueryError, Result};
@@ -64,15 +64,15 @@ pub(super) struct EncodeSink {
     options: Options,
     chunks: ChunkSender,
     /// Covers the encoder's buffers. Each chunk takes its part along.
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     /// Covers the unsent results of earlier statements until `charge` does.
-    earlier: Option<Charge>,
+    earlier: Option<Reservation<QueryAccount>>,
     has_sent: bool,
     /// Whether the current statement has returned a series.
     has_series: bool,
     cells: usize,
     /// Set once other cores take part.
-    queue: Option<Box<(EncodeQueue, Charge)>>,
+    queue: Option<Box<(EncodeQueue, Reservation<QueryAccount>)>>,
 }
 
 impl EncodeSink {
@@ -82,7 +82,7 @@ impl EncodeSink {
             cores,
             options,
             chunks: ChunkSender { channel: chunks, sending: None },
-            charge: Charge::default(),
+            charge: Reservation::default(),
             earlier: None,
             has_sent: false,
             has_series: false,
@@ -134,7 +134,7 @@ impl EncodeSink {
 
     /// Gives up the option of starting the statement over, which has produced `bytes` so far.
     fn commit(&self, bytes: usize) -> Result<()> {
-        Ok(self.charge.commit(STREAM_BYTES.min(STREAM_GROWTH * bytes as u64))?)
+        Ok(self.charge.account().commit(STREAM_BYTES.min(STREAM_GROWTH * bytes as u64))?)
     }
 
     fn is_ready(&self, bytes_min: usize) -> bool {
@@ -165,7 +165,7 @@ impl EncodeSink {
 
     /// Replaces the response with a refusal. Returns false if it is too late for that.
     pub(super) fn refuse(&self, is_mutation: bool) -> bool {
-        let has_written = is_mutation && self.charge.account().is_some_and(|account| account.is_committed());
+        let has_written = is_mutation && self.charge.account().is_committed();
         !self.has_sent && !has_written && self.chunks.channel.try_send(ResponseChunk::Overloaded).is_ok()
     }
 
@@ -185,7 +185,7 @@ impl EncodeSink {
             let bytes = self.encoder.take();
             counters::add(&self.cores.counters().query_response_bytes, bytes.len() as u64);
             kind(match bytes.len() > UNCHARGED_BYTES_MAX {
-                true => Bytes::from_owner(ChargedBytes(bytes, self.charge.split_off(pending_bytes))),
+                true => Bytes::from_owner(ReservedBytes(bytes, self.charge.split_off(pending_bytes))),
                 false => bytes.into(),
             })
         };
@@ -194,7 +194,7 @@ impl EncodeSink {
 }
 
 impl ResultSink for EncodeSink {
-    fn attach(&mut self, charge: Charge) {
+    fn attach(&mut self, charge: Reservation<QueryAccount>) {
         let earlier = std::mem::replace(&mut self.charge, charge);
         if self.encoder.pending_bytes() > 0 && self.earlier.is_none() {
             self.earlier = Some(earlier);

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::header::CONTENT_TYPE;
+use tidemark_memory::Reservation;
 use tidemark_meta::UserInfo;
 use tidemark_net::http1::{self, RequestBody, content_length};
-use tidemark_net::pool::Reservation;
 
 use super::memory::grow_query;
 use super::query_text::{INLINE_PARSE_BYTES_MAX, TOO_MANY_LARGE_QUERIES, expected_claim};
@@ -133,7 +133,7 @@ impl Http {
         let body = body.with_headroom(claim.saturating_sub(length));
         let text;
         (text, *memory) =
-            self.read_body_in(memory.pool(), head, body, memory.limit() / 3).await?.into_parts();
+            self.read_body_in(memory.account(), head, body, memory.limit() / 3).await?.into_parts();
         memory.grow_to(kind.held_bytes(&text)?, claim).await?;
         self.parse_form(kind, text).await.map(Some)
     }

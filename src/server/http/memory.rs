@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_net::pool::{Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
+use tidemark_memory::{Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
 use tidemark_runtime::Runtime;
 
 use crate::cores::memory::MemoryShares;
@@ -36,9 +36,9 @@ impl RequestPools {
             (shares.writes, shares.query_requests, shares.anonymous_requests);
         Self {
             allowance,
-            writes: Pool::for_requests(shares.write_bodies, allowance, Rc::clone(&timer)),
-            queries: Pool::for_requests(queries, queries / 4 * 3, Rc::clone(&timer)),
-            anonymous: Pool::for_requests(anonymous, anonymous, timer),
+            writes: Pool::for_requests("write bodies", shares.write_bodies, allowance, Rc::clone(&timer)),
+            queries: Pool::for_requests("query requests", queries, queries / 4 * 3, Rc::clone(&timer)),
+            anonymous: Pool::for_requests("anonymous requests", anonymous, anonymous, timer),
         }
     }
 
@@ -49,7 +49,7 @@ impl RequestPools {
 
 /// Returns the claim of a query that holds `total` bytes. Large queries leave room for small ones.
 pub(super) fn query_claim(memory: &Reservation, total: u64) -> u64 {
-    if total <= SMALL_CLAIM_BYTES { total } else { total + memory.pool().limit() / 8 }
+    if total <= SMALL_CLAIM_BYTES { total } else { total + memory.account().limit() / 8 }
 }
 
 /// Grows a query's reservation to `total` bytes, waiting if necessary.

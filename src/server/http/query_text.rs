@@ -6,7 +6,7 @@
 //! Large queries are parsed on the helper thread, because they would delay this core's writes.
 
 use tidemark_influxql::{MemoryBudget, Parameter, ParseError, Query, bounded_name, parse_query_within};
-use tidemark_net::pool::Reservation;
+use tidemark_memory::Reservation;
 
 use super::memory::{grow_query, query_claim, query_too_large};
 use super::{Head, Http, Parameters};

@@ -3,7 +3,7 @@
 //! Long bodies are normally parsed as they stream in, which leaves no text to record. After a rejection,
 //! bodies for that database are therefore buffered for a while.
 
-use tidemark_net::pool::Reservation;
+use tidemark_memory::Reservation;
 use tidemark_runtime::Priority;
 
 use super::{Head, Http, credentials};

@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tidemark_net::pool::{Pool, Reservation};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 
 use crate::cores::counters::GaugeGuard;
@@ -22,26 +22,23 @@ pub(crate) struct Throttle {
     wait_timeout: Duration,
 }
 
-/// Permission to run one write, released on drop.
-pub(crate) struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
-
 impl Throttle {
     pub(crate) fn new(config: &tidemark_config::Http, cores: usize) -> Self {
         let share = |total: u64| total.div_ceil(cores.max(1) as u64);
         let permits = share(config.max_concurrent_write_limit);
         Self {
-            permits: (permits > 0).then(|| Pool::new(permits)),
+            permits: (permits > 0).then(|| Pool::new("write permits", permits)),
             waiting_max: share(config.max_enqueued_write_limit),
             waiting: Cell::default(),
             wait_timeout: config.enqueued_write_timeout.std(),
         }
     }
 
-    /// Waits for a permit. Fails if the queue is full or the wait times out.
-    pub(crate) async fn acquire(&self, runtime: &Runtime) -> Result<WritePermit, ApiError> {
-        let Some(permits) = &self.permits else { return Ok(WritePermit(None)) };
+    /// Waits for a permit to run one write, if they are limited. Fails if the queue is full or the wait times out.
+    pub(crate) async fn acquire(&self, runtime: &Runtime) -> Result<Option<Reservation>, ApiError> {
+        let Some(permits) = &self.permits else { return Ok(None) };
         if let Ok(permit) = permits.try_reserve(1) {
-            return Ok(WritePermit(Some(permit)));
+            return Ok(Some(permit));
         }
         if self.waiting.get() >= self.waiting_max {
             return Err(ApiError::overload("request throttled, queue full"));
@@ -53,7 +50,7 @@ impl Throttle {
             runtime.timeout(self.wait_timeout, permits.reserve(1)).await
         };
         match permit {
-            Some(Ok(permit)) => Ok(WritePermit(Some(permit))),
+            Some(Ok(permit)) => Ok(Some(permit)),
             _ => Err(ApiError::overload("request throttled, exceeds timeout")),
         }
     }
@@ -72,7 +69,7 @@ mod tests {
         let runtime = simulation.runtime();
         simulation.block_on(async move {
             let throttle = Throttle {
-                permits: Some(Pool::new(1)),
+                permits: Some(Pool::new("write permits", 1)),
                 waiting_max: 1,
                 waiting: Cell::default(),
                 wait_timeout: Duration::from_secs(30),

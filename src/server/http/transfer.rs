@@ -30,10 +30,10 @@ use tidemark_engine::Error as EngineError;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_memory::Reservation;
 use tidemark_meta::codec::{FORMAT, decode_command, encode_meta, encode_meta_format_3};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
-use tidemark_net::pool::Reservation;
 
 use super::origin::is_cross_site;
 use super::{Head, Http, reply};

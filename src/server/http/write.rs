@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use http::header::CONTENT_ENCODING;
 use tidemark_line_protocol::Precision;
+use tidemark_memory::Pool;
 use tidemark_meta::{ContainerId, Privilege, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
-use tidemark_net::pool::Pool;
 
 use super::rejects::reserve_for_checks;
 use super::reply::HttpResult;
@@ -16,7 +16,7 @@ use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
 use crate::write::rejects::classify::check_bytes;
-use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
+use crate::write::{self, Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
 
 /// Bytes of a body that `write-tracing` logs.
 const TRACED_BYTES_MAX: usize = 64 << 10;
@@ -162,7 +162,7 @@ impl Http {
             self.boxed(head, reserve_for_checks(&body, &mut memory)).await?;
         }
         let (request, mut may_be_stored) = (self.write_request(&target, authorized, head), false);
-        let written = self.writer.write_forwarded_lines(&request, &body, path, &mut may_be_stored).await;
+        let written = self.writer.write(&request, write::Body::Lines(&body), path, &mut may_be_stored).await;
         if let Some(report) = report {
             report.may_be_stored = may_be_stored;
             report.rejected = self.boxed(head, self.list_rejected_lines(&request, &body, &written)).await;

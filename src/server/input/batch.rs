@@ -12,7 +12,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_memory::Reservation;
+use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::socket::Peer;
 use tidemark_runtime::{Priority, Runtime};
 
@@ -86,7 +87,7 @@ pub(crate) struct Batcher {
     pub settings: Settings,
     open_batch: RefCell<Batch>,
     pub budget: Budget,
-    queue: flume::Sender<(Batch, Charge)>,
+    queue: flume::Sender<(Batch, Reservation<ConnectionAccount>)>,
     /// The number of flushed batches whose write has not finished.
     unwritten: Rc<Cell<usize>>,
     rejects: RejectCollector,
@@ -102,7 +103,8 @@ impl Batcher {
         errors: ErrorCount,
         runtime: &Runtime,
     ) -> Rc<Self> {
-        let (queue, receiver) = flume::bounded::<(Batch, Charge)>(settings.batch_pending.max(1));
+        let (queue, receiver) =
+            flume::bounded::<(Batch, Reservation<ConnectionAccount>)>(settings.batch_pending.max(1));
         let counters = Rc::new(BatchCounters { errors, ..BatchCounters::default() });
         let (current, rejects) = (RefCell::default(), writer.rejects.clone());
         let unwritten = Rc::<Cell<usize>>::default();
@@ -171,12 +173,12 @@ impl Batcher {
         self.enqueue(self.budget.acquire(Usage::Batch, 0).await).await;
     }
 
-    async fn enqueue(&self, charge: Charge) {
+    async fn enqueue(&self, mut charge: Reservation<ConnectionAccount>) {
         let current = self.open_batch.take();
         if !current.points.is_empty() {
             self.unwritten.set(self.unwritten.get() + 1);
             // The size of the points excludes spare capacity and hash tables.
-            charge.set(size_of::<Batch>() + 2 * current.points.bytes());
+            charge.set((size_of::<Batch>() + 2 * current.points.bytes()) as u64);
             let _ = self.queue.send_async((current, charge)).await;
         }
     }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use futures_lite::AsyncRead;
 use futures_lite::future::{or, poll_once, yield_now};
-use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_memory::Reservation;
+use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::socket::{BoxStream, Stream};
 use tidemark_runtime::Runtime;
 
@@ -51,10 +52,10 @@ pub(super) struct LineReader<'a> {
     guard: ShutdownGuard<'a>,
     runtime: &'a Runtime,
     line_bytes_max: usize,
-    buffer: Charge,
-    turn: Option<Charge>,
+    buffer: Reservation<ConnectionAccount>,
+    turn: Option<Reservation<ConnectionAccount>>,
     /// The room for a long line, and the time in milliseconds by which the line should be complete.
-    long_line: Option<(Charge, u64)>,
+    long_line: Option<(Reservation<ConnectionAccount>, u64)>,
 }
 
 impl<'a> LineReader<'a> {
@@ -77,7 +78,7 @@ impl<'a> LineReader<'a> {
     /// nothing. Shutdown and timeouts are errors, so that the caller does not store a truncated last line.
     pub(super) async fn read(&mut self, bytes: &mut Vec<u8>, complete_len: usize) -> io::Result<Input> {
         let is_long = bytes.len() - complete_len > SHORT_BYTES;
-        let is_ample = self.buffer.budget().is_ample();
+        let is_ample = self.buffer.account().budget().is_ample();
         if is_ample || complete_len == 0 {
             self.turn = None;
         }
@@ -86,7 +87,7 @@ impl<'a> LineReader<'a> {
         }
         let Self { stream, guard, buffer, .. } = self;
         let read = poll_fn(|cx| {
-            if !buffer.budget().is_ample() {
+            if !buffer.account().budget().is_ample() {
                 return Poll::Ready(Ok(Input::Full));
             }
             let polled = poll_append(stream, bytes, READ_BYTES, buffer, cx);
@@ -106,30 +107,30 @@ impl<'a> LineReader<'a> {
 
     /// Waits for the memory to parse and write `length` bytes of lines. It is held until the next read.
     pub(super) async fn begin_turn(&mut self, length: usize) {
-        let turn = match self.turn.take() {
+        let mut turn = match self.turn.take() {
             Some(turn) => turn,
-            None => self.buffer.budget().acquire(Usage::Lines, 0).await,
+            None => self.buffer.account().budget().acquire(Usage::Lines, 0).await,
         };
         // The parser's tables and the batches are each about as large as the text.
-        turn.set(TURN_BYTES + 2 * length);
+        turn.set((TURN_BYTES + 2 * length) as u64);
         self.turn = Some(turn);
     }
 
     /// Lets other connections proceed. Call it before sending to the client, which may never read.
     pub(super) fn end_turn(&mut self, bytes: &mut Vec<u8>) {
         (self.turn, self.long_line) = (None, None);
-        trim(bytes, &self.buffer);
+        trim(bytes, &mut self.buffer);
     }
 
     /// Continues the partial line in `bytes` while memory is short.
     async fn read_in_turn(&mut self, bytes: &mut Vec<u8>) -> io::Result<Input> {
         loop {
             self.turn = None;
-            trim(bytes, &self.buffer);
+            trim(bytes, &mut self.buffer);
             yield_now().await;
             self.readable().await?;
             if bytes.len() > SHORT_BYTES && self.long_line.is_none() {
-                let room = self.buffer.budget().acquire(Usage::LongLine, self.line_bytes_max).await;
+                let room = self.buffer.account().budget().acquire(Usage::LongLine, self.line_bytes_max).await;
                 let deadline_ms = self.runtime.monotonic_ms() + LONG_LINE_TIMEOUT.as_millis() as u64;
                 self.long_line = Some((room, deadline_ms));
             }
@@ -156,14 +157,18 @@ impl<'a> LineReader<'a> {
     }
 
     async fn read_available(&mut self, bytes: &mut Vec<u8>) -> Option<io::Result<Input>> {
-        poll_once(poll_fn(|cx| poll_append(&mut self.stream, bytes, SHORT_BYTES, &self.buffer, cx))).await
+        poll_once(poll_fn(|cx| poll_append(&mut self.stream, bytes, SHORT_BYTES, &mut self.buffer, cx))).await
     }
 }
 
 /// Returns an error once `grace` has passed and other connections lack the memory that `charge` holds.
-pub(crate) async fn overdue(charge: &Charge, grace: Duration, runtime: &Runtime) -> io::Error {
+pub(crate) async fn overdue(
+    charge: &Reservation<ConnectionAccount>,
+    grace: Duration,
+    runtime: &Runtime,
+) -> io::Error {
     runtime.sleep(grace).await;
-    while !charge.is_contended() {
+    while !charge.account().is_contended() {
         runtime.sleep(Duration::from_secs(1)).await;
     }
     io::Error::new(io::ErrorKind::TimedOut, "the client stalled while memory for connections was short")
@@ -173,21 +178,22 @@ fn poll_append(
     stream: &mut BoxStream,
     bytes: &mut Vec<u8>,
     count_max: usize,
-    charge: &Charge,
+    charge: &mut Reservation<ConnectionAccount>,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<Input>> {
-    charge.budget().with_scratch(|scratch| {
+    let budget = charge.account().budget().clone();
+    budget.with_scratch(|scratch| {
         let count = ready!(Pin::new(stream).poll_read(cx, &mut scratch[..count_max]))?;
         bytes.extend_from_slice(&scratch[..count]);
-        charge.set(bytes.capacity());
+        charge.set(bytes.capacity() as u64);
         Poll::Ready(Ok(if count == 0 { Input::End } else { Input::More }))
     })
 }
 
 /// Frees the spare capacity of `bytes` if it is more than growth by doubling leaves.
-fn trim(bytes: &mut Vec<u8>, charge: &Charge) {
+fn trim(bytes: &mut Vec<u8>, charge: &mut Reservation<ConnectionAccount>) {
     if bytes.capacity() > 2 * bytes.len() {
         bytes.shrink_to_fit();
     }
-    charge.set(bytes.capacity());
+    charge.set(bytes.capacity() as u64);
 }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::encoding::detect_utf16;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, find_complete_line_end};
-use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_memory::Reservation;
+use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
@@ -59,7 +60,7 @@ struct LineBatch {
     lines: usize,
     senders: Senders,
     /// Set when the batch is queued.
-    _charge: Option<Charge>,
+    _charge: Option<Reservation<ConnectionAccount>>,
 }
 
 impl LineBatch {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_memory::Reservation;
+use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::http1::Connections;
 use tidemark_net::socket::draining::DrainingStream;
 use tidemark_net::socket::system::{AcceptedConnection, SocketListener};
@@ -151,7 +152,7 @@ impl Acceptor {
         let charge = charge_socket(self.connections.budget(), Usage::HttpSocket, tls.is_some());
         let priority = Rc::new(Cell::new(Priority::Ingest));
         runtime.spawn_with_dynamic_priority(Rc::clone(&priority), async move {
-            let opened = open(accepted, tls, charge.budget(), cores.runtime()).await;
+            let opened = open(accepted, tls, charge.account().budget(), cores.runtime()).await;
             match opened {
                 Ok(stream) => http.serve(stream, &priority).await,
                 Err(error) => tracing::debug!(%error, "failed to set up a connection"),
@@ -194,7 +195,7 @@ pub(crate) async fn make_room(connections: &Connections, usage: Usage, runtime: 
 }
 
 /// Returns the charge that a connection holds for as long as it is open.
-pub(crate) fn charge_socket(budget: &Budget, usage: Usage, uses_tls: bool) -> Charge {
+pub(crate) fn charge_socket(budget: &Budget, usage: Usage, uses_tls: bool) -> Reservation<ConnectionAccount> {
     budget.charge(usage, if uses_tls { TLS_SOCKET_BYTES } else { SOCKET_BYTES })
 }
 

@@ -571,7 +571,7 @@ where
             let (runtime, tls, serve) = (task_runtime.clone(), tls(), Rc::clone(&serve));
             let charge = charge_socket(connections.budget(), Usage::InputSocket, tls.is_some());
             task_runtime.spawn(Priority::Ingest, async move {
-                let served = match open(accepted, tls, charge.budget(), &runtime).await {
+                let served = match open(accepted, tls, charge.account().budget(), &runtime).await {
                     Ok(stream) => serve(stream).await,
                     Err(error) => Err(error),
                 };

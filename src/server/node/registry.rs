@@ -8,8 +8,8 @@ use std::rc::Rc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::disk::system::SystemDisk;
+use tidemark_memory::Pool;
 use tidemark_meta::ContainerId;
-use tidemark_net::pool::Pool;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 

@@ -50,19 +50,18 @@ use std::sync::Arc;
 
 use futures_lite::future::{poll_once, zip};
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::account::Account;
 use tidemark_engine::data::{NodeId, ShardRef, TagFilter};
 use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_memory::{QueryAccount, Urgency};
 use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{DataSource, PolicyName};
 use tidemark_runtime::Priority;
-use tidemark_runtime::query_pool::Urgency;
 
 use crate::cores::{Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
@@ -191,7 +190,7 @@ impl FanOut {
     }
 
     /// Returns a copy whose reads are charged to `account`.
-    fn charging(&self, account: Account) -> Self {
+    fn charging(&self, account: QueryAccount) -> Self {
         Self { cores: self.cores.for_statement(account), ..self.clone() }
     }
 

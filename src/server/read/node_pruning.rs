@@ -5,13 +5,12 @@
 use std::rc::Rc;
 
 use tidemark_engine::Error;
-use tidemark_engine::account::Charge;
 use tidemark_engine::data::{NodeId, TagFilter};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_memory::{Reservation, Urgency};
 use tidemark_meta::SCHEMA_CHANGES_LEVEL;
 use tidemark_model::TimeRange;
 use tidemark_runtime::Priority;
-use tidemark_runtime::query_pool::Urgency;
 
 use super::core_pruning::requires_stored_tag;
 use super::messages::{ReadLimits, RemoteSchemaRequest, RemoteSchemaResponse};
@@ -52,7 +51,7 @@ impl FanOut {
         let now_ns = || self.cores.runtime().monotonic_ns();
         let start_ns = now_ns();
         let grant = self.cores.query_pool().open(Urgency::Restartable);
-        let listed = match self.peers.fetch_schema(key.node, &rpc, Charge::new(grant.account())).await {
+        let listed = match self.peers.fetch_schema(key.node, &rpc, Reservation::from(grant.account())).await {
             Ok(RemoteSchemaResponse { schema_version, replies: Some(replies), .. }) => {
                 Some((schema_version, TagValueSet::from_replies(replies).await))
             }

@@ -21,13 +21,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::data::binary::{Malformed, decode_exact, encode};
 use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::admin::without_name;
 use tidemark_model::TimeRange;
 use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
@@ -117,6 +117,12 @@ impl From<Malformed> for RemoteError {
     }
 }
 
+impl From<tidemark_memory::Error> for RemoteError {
+    fn from(error: tidemark_memory::Error) -> Self {
+        Error::from(error).into()
+    }
+}
+
 impl From<Error> for RemoteError {
     fn from(error: Error) -> Self {
         match error {
@@ -186,7 +192,7 @@ impl Peers {
         &self,
         shards: RemoteShards,
         request: ScanRequest,
-        account: &Account,
+        account: &QueryAccount,
         is_long: bool,
         selector: &ReplicaSelector,
         lacks_series: impl Fn(NodeId, &[RemoteShard]) -> bool,
@@ -212,7 +218,7 @@ impl Peers {
         &self,
         shards: RemoteShards,
         request: &SchemaQuery,
-        account: &Account,
+        account: &QueryAccount,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
         selector: &ReplicaSelector,
@@ -233,7 +239,7 @@ impl Peers {
         body: Vec<u8>,
     ) -> Result<(), RemoteError> {
         let mut stream = self.stream(node, method, body).await?;
-        read_parts(&mut *stream, 0, Charge::default()).await.map(|_| ())
+        read_parts(&mut *stream, 0, Reservation::default()).await.map(|_| ())
     }
 
     /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
@@ -352,7 +358,7 @@ impl Peers {
             time,
             stream,
             chunks: Vec::new().into_iter(),
-            charge: Charge::new(shared.account.clone()),
+            charge: Reservation::new(&shared.account),
             shared,
             is_last: false,
             peak_bytes: 0,
@@ -373,7 +379,7 @@ impl Peers {
         node: NodeId,
         shards: Vec<RemoteShard>,
         request: &SchemaQuery,
-        account: &Account,
+        account: &QueryAccount,
         limits: ReadLimits,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
@@ -392,7 +398,7 @@ impl Peers {
         let update = self.clone().fetch_schema_if_changed(
             node,
             rpc,
-            Charge::new(account.clone()),
+            Reservation::new(&account),
             cache_key,
             Rc::clone(cache),
         );
@@ -419,7 +425,7 @@ impl Peers {
         &self,
         node: NodeId,
         rpc: &RemoteSchemaRequest,
-        charge: Charge,
+        charge: Reservation<QueryAccount>,
     ) -> Result<RemoteSchemaResponse, RemoteError> {
         let mut stream = self.stream(node, RpcMethod::Schema, encode(rpc)).await?;
         Ok(decode_exact(&read_parts(&mut *stream, rpc.request.budget_bytes, charge).await?)?)
@@ -430,7 +436,7 @@ impl Peers {
         self,
         node: NodeId,
         rpc: RemoteSchemaRequest,
-        charge: Charge,
+        charge: Reservation<QueryAccount>,
         cache_key: Option<SchemaCacheKey>,
         cache: Rc<RefCell<SchemaCache>>,
     ) -> Served<Option<Vec<SchemaQueryReply>>> {
@@ -474,7 +480,7 @@ async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, Re
 async fn read_parts(
     stream: &mut dyn ResponseStream,
     bytes_max: u64,
-    mut charge: Charge,
+    mut charge: Reservation<QueryAccount>,
 ) -> Result<Vec<u8>, RemoteError> {
     let mut body = Vec::new();
     loop {
@@ -508,7 +514,7 @@ struct SharedScan {
     peers: Peers,
     /// The request with an empty shard list.
     request: ScanRequest,
-    account: Account,
+    account: QueryAccount,
     is_long: bool,
     failed_nodes: FailedNodes,
 }
@@ -522,7 +528,7 @@ struct PeerScan {
     shared: Rc<SharedScan>,
     chunks: std::vec::IntoIter<ScanChunk>,
     /// Covers the chunks, and the messages that the node may send ahead.
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     /// Whether the node has sent its last message.
     is_last: bool,
     /// The scan's highest memory use on the remote node.

@@ -7,11 +7,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::data::ShardRef;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_runtime::query_pool::{Grant, Urgency};
+use tidemark_memory::{Grant, QueryAccount, Reservation, Urgency};
 
 use super::reply_memory::reply_bytes;
 use super::{FanOut, ShardsByCore};
@@ -128,7 +127,7 @@ impl FanOut {
             Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
         };
         let schema_version = self.cores.schema_changes();
-        let mut charge = Charge::default();
+        let mut charge = Reservation::default();
         let replies = if cached_version == Some(schema_version) {
             None
         } else {
@@ -140,7 +139,8 @@ impl FanOut {
             let replies = async {
                 let replies =
                     source.query_local_schema(self.group_by_core(&request.shards)?, &request).await?;
-                charge.cover(replies.iter().map(reply_bytes).sum()).map(|()| replies)
+                charge.cover(replies.iter().map(reply_bytes).sum())?;
+                Ok(replies)
             };
             match with_keepalive(self.cores.runtime(), replies, responder).await? {
                 Ok(replies) => Some(replies),
@@ -172,7 +172,7 @@ impl FanOut {
 
 /// Returns the next batch. Once it is sent no other replica can take over, so the scan first secures the
 /// memory for the batches that follow.
-async fn next_committed(stream: &mut ScanStream, account: &Account) -> EngineResult<ScanBatch> {
+async fn next_committed(stream: &mut ScanStream, account: &QueryAccount) -> EngineResult<ScanBatch> {
     let batch = stream.next_batch(account).await?;
     if !batch.is_last {
         account.commit(2 * batch.bytes)?;

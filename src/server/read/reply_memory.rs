@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 
 use tidemark_engine::Result;
-use tidemark_engine::account::Charge;
 use tidemark_engine::scan::request::SchemaQueryReply;
+use tidemark_memory::{QueryAccount, Reservation};
 
 /// The vector of a name, and the allocator's rounding.
 const NAME_BYTES: usize = 32;
@@ -14,7 +14,7 @@ const COPIES: u64 = 2;
 
 #[derive(Default)]
 pub(super) struct ReplyMemory {
-    charge: RefCell<Charge>,
+    charge: RefCell<Reservation<QueryAccount>>,
     bytes: Cell<u64>,
     /// Whether the statement collects all replies, as SHOW does. Others keep only the schema of their plan.
     pub keeps_all: bool,
@@ -28,7 +28,7 @@ impl Clone for ReplyMemory {
 }
 
 impl ReplyMemory {
-    pub(super) fn new(charge: Charge) -> Self {
+    pub(super) fn new(charge: Reservation<QueryAccount>) -> Self {
         Self { charge: charge.into(), ..Self::default() }
     }
 
@@ -41,7 +41,7 @@ impl ReplyMemory {
             Some(SchemaQueryReply::Schema(_)) => kept.max(added),
             _ => kept,
         });
-        charge.cover(self.bytes.get())
+        Ok(charge.cover(self.bytes.get())?)
     }
 }
 

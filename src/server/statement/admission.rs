@@ -7,9 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tidemark_influxql::ast::Statement;
+use tidemark_memory::{Grant, Urgency};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::allocator;
-use tidemark_runtime::query_pool::{Grant, Urgency};
 
 use super::executor::RequestContext;
 use crate::cores::Cores;

@@ -11,10 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::Config;
-use tidemark_engine::account::Charge;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{self, SelectStatement, Statement};
 use tidemark_influxql::display::rfc3339;
+use tidemark_memory::Reservation;
 use tidemark_meta::UserInfo;
 use tidemark_model::TimeRange;
 use tidemark_query::context::{CancelReason, QueryContext};
@@ -415,7 +415,7 @@ impl Executor {
             };
             // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
             cores.wait_for_cancelled().await;
-            context.query.attach(Charge::default());
+            context.query.attach(Reservation::default());
             let may_start_over = match result {
                 Err(QueryError::Overloaded) => admission.give_back(grant),
                 Err(_) if may_fail_over(resolved.original(), &failed_nodes, &cores) => {

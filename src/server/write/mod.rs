@@ -14,8 +14,9 @@
 //!
 //! Nothing is written until the whole body has arrived. The caller either buffers the body or streams it in
 //! ([`streaming`]). For a large body, steps 3 and 4 repeat every few megabytes, so that the batches never
-//! hold a second copy of the whole body.
+//! hold a second copy of the whole body. The [`workspace`] decides when.
 
+mod backend;
 mod buffers;
 pub(crate) mod consistency;
 pub(crate) mod error;
@@ -23,6 +24,7 @@ mod field_types;
 pub(crate) mod forward_path;
 pub(crate) mod late_points;
 pub(crate) mod local_cores;
+mod observers;
 pub(crate) mod rejects;
 pub(crate) mod replicas;
 mod request;
@@ -32,6 +34,7 @@ pub(crate) mod streaming;
 pub(crate) mod subscription_tap;
 pub(crate) mod versioned_ranges;
 mod window;
+mod workspace;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,21 +42,20 @@ pub(crate) mod tests;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use tidemark_engine::data::Version;
-use tidemark_engine::store::WriteOutcome;
-use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
-use tidemark_meta::{ClusterMeta, MetaError};
-use tidemark_net::pool::{Pool, Reservation};
+use tidemark_line_protocol::{Points, Step};
+use tidemark_memory::Pool;
+use tidemark_meta::RetentionPolicyInfo;
 
 pub use crate::cluster::placement::width::NewGroup;
-use crate::cores::Now;
-use crate::cores::destination::Destination;
-use buffers::{BufferPool, Input, WriteBuffers};
+use buffers::BufferPool;
 use forward_path::ForwardPath;
-use router::{DroppedPoints, Router};
+use observers::Observers;
+use router::Router;
 use stream_queue::StreamQueue;
-use subscription_tap::{LineCollector, Lines};
+pub(crate) use workspace::Body;
+use workspace::{Outgoing, Workspace};
 
+pub use backend::Backend;
 pub use consistency::Consistency;
 pub use error::WriteError;
 pub use late_points::LateTracker;
@@ -69,66 +71,13 @@ pub use subscription_tap::SubscriberQueues;
 /// The server's write backend.
 pub type WriteBackend = WriteCoordinator<LocalCores>;
 
-/// A body of at least this size may be part of a bulk load, like any that is [streamed](streaming).
-const LARGE_BODY_BYTES: usize = 64 << 10;
-
 /// A point that is further from the present is not from a live source.
 const LIVE_WITHIN_NS: u64 = 3_600_000_000_000;
-
-/// The node services that the write path depends on.
-pub trait Backend {
-    /// Returns this core's view of the cluster metadata.
-    fn metadata(&self) -> Arc<ClusterMeta>;
-
-    /// Returns bounds for the current time, given a reading of the system clock.
-    fn now_at(&self, wall_ns: i64) -> Now {
-        Now::exactly(wall_ns)
-    }
-
-    /// Fails with a retryable error if this node must not coordinate a write at the given level now.
-    async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
-        Ok(())
-    }
-
-    /// Returns whether the request's names may have been resolved without the metadata lease.
-    fn may_be_misdirected(&self, _: &WriteRequest<'_>) -> bool {
-        false
-    }
-
-    /// Records where such a request has written, so that its names are checked later.
-    async fn record_unconfirmed(&self, _: Vec<Destination>) -> Result<(), WriteError> {
-        Ok(())
-    }
-
-    /// Creates a shard group. On success, [`metadata`](Self::metadata) includes it.
-    async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError>;
-
-    /// Advances this core's clock and returns the version for a new write.
-    fn next_write_version(&self) -> Version;
-
-    /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
-    /// batch is durable on as many replicas as `consistency` requires.
-    async fn write(
-        &self,
-        batches: Vec<RoutedBatch>,
-        consistency: Consistency,
-    ) -> Vec<Result<WriteOutcome, WriteError>>;
-
-    /// Lets other tasks run.
-    async fn yield_now(&self);
-}
 
 /// The result of a fully successful write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WriteSummary {
     pub points: u64,
-}
-
-/// The input of a write.
-#[derive(Clone, Copy)]
-enum Body<'b> {
-    Lines(&'b [u8]),
-    Points(&'b Points),
 }
 
 /// The write path of one core.
@@ -137,9 +86,8 @@ pub struct Writer<B> {
     pub(crate) buffers: BufferPool,
     /// The active streaming writes.
     streams: StreamQueue,
-    /// Whether the one-time messages about trailing backslashes in names and about invalid UTF-8 were logged.
+    /// Whether the one-time message about trailing backslashes in names was logged.
     has_logged_trimmed_name: Cell<bool>,
-    has_logged_invalid_utf8: Cell<bool>,
     /// Detects points that arrive after a continuous query has computed their time window.
     pub late_tracker: LateTracker,
     /// The queues that copy written points to subscriptions.
@@ -151,7 +99,7 @@ pub struct Writer<B> {
 impl<B: Backend> Writer<B> {
     /// Creates a writer without a memory limit.
     pub fn new(backend: B) -> Self {
-        Self::with_memory(backend, Pool::new(u64::MAX))
+        Self::with_memory(backend, Pool::new("write bodies", u64::MAX))
     }
 
     /// Creates a writer whose limits follow the pool for request bodies.
@@ -161,7 +109,6 @@ impl<B: Backend> Writer<B> {
             buffers: BufferPool::new(bodies),
             streams: StreamQueue::default(),
             has_logged_trimmed_name: Cell::new(false),
-            has_logged_invalid_utf8: Cell::new(false),
             late_tracker: LateTracker::default(),
             taps: SubscriberQueues::default(),
             rejects: RejectCollector::default(),
@@ -183,31 +130,7 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         body: &[u8],
     ) -> Result<WriteSummary, WriteError> {
-        self.write_forwarded_lines(request, body, ForwardPath::default(), &mut false).await
-    }
-
-    /// Like [`write_lines`](Self::write_lines), for a body that has passed through the clusters in `path`.
-    /// Sets `may_be_stored` unless it is certain that no point was stored.
-    pub(crate) async fn write_forwarded_lines(
-        &self,
-        request: &WriteRequest<'_>,
-        body: &[u8],
-        path: ForwardPath,
-        may_be_stored: &mut bool,
-    ) -> Result<WriteSummary, WriteError> {
-        self.admit(request.consistency).await?;
-        let request = &request.resolved(&self.backend.metadata())?;
-        let policy = self.policy(request)?;
-        let WriteBuffers { scratch, mut router, mut memory } = self.buffers.take();
-        router.begin(policy, self.backend.now_at(request.now));
-        let mut parser = Parser::new(request.options(), scratch);
-        let sent =
-            self.route_and_send(request, &mut router, &mut memory, Input::Lines(body, &mut parser)).await;
-        // After a disk error, the points may be in the WAL and return at the next start.
-        *may_be_stored =
-            router.may_be_stored || matches!(sent, Err(WriteError::Unavailable(_) | WriteError::Failed(_)));
-        self.notify_observers(request, Body::Lines(body), path, &router).await;
-        sent.and_then(|()| build_result(router.points(), &router.drops, parser.into_errors().0))
+        self.write(request, Body::Lines(body), ForwardPath::default(), &mut false).await
     }
 
     /// Stores points from another protocol, like [`write_lines`](Self::write_lines). Ignores the request's
@@ -225,67 +148,48 @@ impl<B: Backend> Writer<B> {
                 "removed trailing backslashes from a name; this message is logged only once"
             );
         }
+        self.write(request, Body::Points(points), ForwardPath::default(), &mut false).await
+    }
+
+    /// Stores all valid points of a body that has passed through the clusters in `path`. Sets `may_be_stored`
+    /// unless it is certain that no point was stored.
+    pub(crate) async fn write(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        path: ForwardPath,
+        may_be_stored: &mut bool,
+    ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
+        let mut work = self.begin(request, body)?;
+        let sent = self.route_and_send(request, &mut work).await;
+        *may_be_stored = work.may_be_stored(&sent);
+        self.observers().notify(request, body, path, &work.router).await;
+        sent.and_then(|()| work.into_result())
+    }
+
+    /// Takes buffers for a write, and points their router at its retention policy.
+    fn begin<'b>(&self, request: &WriteRequest<'_>, body: Body<'b>) -> Result<Workspace<'b>, WriteError> {
         let policy = self.policy(request)?;
-        let WriteBuffers { mut scratch, mut router, mut memory } = self.buffers.take();
-        router.begin(policy, self.backend.now_at(request.now));
-        let input = Input::Points(points, 0, &mut scratch);
-        let sent = self.route_and_send(request, &mut router, &mut memory, input).await;
-        self.notify_observers(request, Body::Points(points), ForwardPath::default(), &router).await;
-        sent.and_then(|()| build_result(router.points(), &router.drops, None))
+        let mut work = Workspace::new(&self.buffers, request, body);
+        work.router.begin(policy, self.backend.now_at(request.now));
+        Ok(work)
     }
 
-    fn return_buffers(&self, mut scratch: Scratch, router: Router) {
-        if let Some(series) = scratch.take_non_utf8_key()
-            && !self.has_logged_invalid_utf8.replace(true)
-        {
-            tracing::info!(
-                series,
-                "a name is not valid UTF-8; it is stored unchanged and displayed as shown here; \
-                 this message is logged only once"
-            );
-        }
-        self.buffers.put(scratch, router);
-    }
-
-    /// Feeds the rest of `input` to the router. Sends the batches whenever the router is full or memory is
-    /// short, and at the end. The rest is still sent after a failure, because not every client retries.
-    /// Returns the first error. The buffers of `input` and `router` go back to the pool.
+    /// Routes the rest of the input, and sends the batches whenever the workspace asks for it. The rest is
+    /// still sent after a failure, because not every client retries. Returns the first error.
     async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,
-        router: &mut Router,
-        memory: &mut Reservation,
-        mut input: Input<'_>,
+        work: &mut Workspace<'_>,
     ) -> Result<(), WriteError> {
         let (mut result, mut consistency) = (Ok(()), request.consistency);
-        router.has_large_input |= input.bytes() >= LARGE_BODY_BYTES;
         loop {
-            let step = input.step(router);
-            let fits = self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
-            let loan = if fits || step == Step::Done { None } else { self.buffers.move_to_bodies(memory) };
-            let is_short = !fits && loan.is_none();
-            if is_short {
-                input.release_memory();
-                memory.set(input.allocated_bytes() as u64);
-            }
-            if is_short || step == Step::Done || router.is_full() {
-                let mut overflow = self.buffers.bodies.empty();
-                let mut on_taken = |router: &mut Router, batch_bytes: usize| {
-                    if is_short {
-                        // New requests wait for these batches.
-                        router.release_memory();
-                        overflow.set(memory.bytes() + batch_bytes as u64);
-                    }
-                    if step == Step::Done {
-                        let scratch = input.take_scratch();
-                        memory.set((input.allocated_bytes() + if is_short { 0 } else { batch_bytes }) as u64);
-                        self.return_buffers(scratch, router.take_buffers());
-                    }
-                };
-                let sent = self.send(request, consistency, router, &mut on_taken).await;
-                if is_short && matches!(sent, Err(WriteError::Timeout)) {
+            let step = work.route_more(&self.buffers);
+            if work.must_send() {
+                let sent = self.send(request, consistency, work).await;
+                if work.is_short_of_memory() && matches!(sent, Err(WriteError::Timeout)) {
                     // The write has failed, so its many remaining steps need not wait for a stalled owner.
                     consistency = Consistency::Any;
                 }
@@ -293,10 +197,8 @@ impl<B: Backend> Writer<B> {
             }
             match step {
                 Step::Paused => {
-                    if let Err(error) = self.create_missing_group(request, router).await {
-                        router.skip_points_without_group();
-                        result = result.and(Err(error));
-                    }
+                    let created = self.create_missing_group(request, &mut work.router).await;
+                    result = result.and(created.inspect_err(|_| work.router.skip_points_without_group()));
                 }
                 Step::More => self.backend.yield_now().await,
                 Step::Done => return result,
@@ -304,78 +206,29 @@ impl<B: Backend> Writer<B> {
         }
     }
 
-    /// Parses the body again if late-write tracking or subscriptions need its points (step 6 in the module
-    /// documentation).
-    async fn notify_observers(
+    /// Sends the routed batches to their owners concurrently.
+    async fn send(
         &self,
         request: &WriteRequest<'_>,
-        body: Body<'_>,
-        path: ForwardPath,
-        router: &Router,
-    ) {
-        if self.late_tracker.is_empty() && self.taps.is_empty() {
-            return;
+        consistency: Consistency,
+        work: &mut Workspace<'_>,
+    ) -> Result<(), WriteError> {
+        // A long body may outlast its first admission. The router must be emptied either way.
+        let admitted = self.admit(request.consistency).await;
+        let version = self.backend.next_write_version();
+        let Outgoing { batches, lines, _memory } = work.take_batches(&self.buffers, version);
+        admitted?;
+        let unconfirmed = self
+            .backend
+            .may_be_misdirected(request)
+            .then(|| request.destinations(&batches, version.timestamp, self.backend.metadata().index));
+        work.record_sending(&batches);
+        let results = self.backend.write(batches, consistency).await;
+        work.record_results(results, &lines, || self.backend.metadata().nodes.len() > 1)?;
+        match unconfirmed {
+            Some(destinations) => Box::pin(self.backend.record_unconfirmed(destinations)).await,
+            None => Ok(()),
         }
-        let Some(earliest) = router.earliest_timestamp() else { return };
-        let Some(policy) = request.destination_id.and_then(|id| id.retention_policy) else { return };
-        // Check for late points even if the write failed, because it may have stored some of them.
-        let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
-        let is_subscribed = router.may_be_stored && self.taps.has_tap_for(policy);
-        if is_late {
-            let recorder = || self.late_tracker.recorder(policy, request.now);
-            Box::pin(self.reparse(request, body, recorder, |_| 0)).await;
-        }
-        if is_subscribed {
-            let published = Cell::new(0);
-            let publish = |lines: Lines| {
-                let earlier_bytes = self.buffers.bodies.allowance().min(published.get());
-                published.set(published.get() + lines.bytes.len() as u64);
-                self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
-            };
-            let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
-            Box::pin(self.reparse(request, body, collector, LineCollector::allocated_bytes)).await;
-        }
-    }
-
-    /// Passes the points of `body` to a sink, which is replaced whenever memory is short.
-    async fn reparse<S: Sink>(
-        &self,
-        request: &WriteRequest<'_>,
-        body: Body<'_>,
-        new_sink: impl Fn() -> S,
-        sink_bytes: impl Fn(&S) -> usize,
-    ) {
-        let WriteBuffers { mut scratch, mut router, mut memory } = self.buffers.take();
-        let (mut parser, mut sink) = (None, new_sink());
-        let mut input = match body {
-            Body::Lines(body) => Input::Lines(body, parser.insert(Parser::new(request.options(), scratch))),
-            Body::Points(points) => Input::Points(points, 0, &mut scratch),
-        };
-        loop {
-            let step = input.step(&mut sink);
-            let bytes = input.allocated_bytes() + router.allocated_bytes() + sink_bytes(&sink);
-            if !self.buffers.charge(&mut memory, bytes) {
-                input.release_memory();
-                router.release_memory();
-                sink = new_sink();
-                memory.set(input.allocated_bytes() as u64);
-            }
-            if step != Step::More {
-                break;
-            }
-            self.backend.yield_now().await;
-        }
-        drop((sink, memory));
-        self.return_buffers(input.take_scratch(), router);
-    }
-
-    fn policy(
-        &self,
-        request: &WriteRequest<'_>,
-    ) -> Result<Arc<tidemark_meta::RetentionPolicyInfo>, WriteError> {
-        let meta = self.backend.metadata();
-        let (_, policy) = request.destination(&meta)?;
-        Ok(Arc::clone(policy))
     }
 
     /// Creates the shard group that the router is waiting for.
@@ -414,64 +267,14 @@ impl<B: Backend> Writer<B> {
         Ok(())
     }
 
-    /// Sends the router's batches to their owners concurrently. First calls `on_taken` with the emptied
-    /// router and the size of the batches.
-    async fn send(
-        &self,
-        request: &WriteRequest<'_>,
-        consistency: Consistency,
-        router: &mut Router,
-        on_taken: &mut dyn FnMut(&mut Router, usize),
-    ) -> Result<(), WriteError> {
-        // A long body may outlast its first admission. The router must be emptied either way.
-        let admitted = self.admit(request.consistency).await;
-        let Version { timestamp, issuer } = self.backend.next_write_version();
-        let (batches, lines) = router.take_batches(timestamp, issuer);
-        let batch_bytes = |routed: &RoutedBatch| {
-            size_of::<RoutedBatch>() + routed.bytes() + size_of::<u32>() * routed.write.batch.row_count()
-        };
-        on_taken(router, batches.iter().map(batch_bytes).sum());
-        admitted?;
-        // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
-        // it later.
-        router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
-        let unconfirmed = self
-            .backend
-            .may_be_misdirected(request)
-            .then(|| request.destinations(&batches, timestamp, self.backend.metadata().index));
-        let mut first_error = None;
-        for (result, lines) in self.backend.write(batches, consistency).await.into_iter().zip(&lines) {
-            router.may_be_stored |= match result {
-                Ok(_) | Err(WriteError::ConsistencyNotMet(_) | WriteError::Timeout) => true,
-                // In a cluster, oversized batches are split, so the rows within the size limit were stored.
-                Err(WriteError::TooLarge(_)) => self.backend.metadata().nodes.len() > 1,
-                Err(_) => false,
-            };
-            match result {
-                Ok(outcome) => router.record_outcome(lines, &outcome),
-                Err(error) => first_error = first_error.or(Some(error)),
-            }
-        }
-        if let Some(destinations) = unconfirmed.filter(|_| first_error.is_none()) {
-            Box::pin(self.backend.record_unconfirmed(destinations)).await?;
-        }
-        first_error.map_or(Ok(()), Err)
+    fn policy(&self, request: &WriteRequest<'_>) -> Result<Arc<RetentionPolicyInfo>, WriteError> {
+        let meta = self.backend.metadata();
+        let (_, policy) = request.destination(&meta)?;
+        Ok(Arc::clone(policy))
     }
-}
 
-/// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors.
-fn build_result(
-    routed_points: u64,
-    drops: &DroppedPoints,
-    parse_errors: Option<String>,
-) -> Result<WriteSummary, WriteError> {
-    if let Some(reason) = drops.reason() {
-        let written = routed_points.saturating_sub(drops.count);
-        return Err(WriteError::Partial { reason, dropped: drops.count, written });
-    }
-    match parse_errors {
-        Some(parse_errors) if routed_points == 0 => Err(WriteError::Unparsable(parse_errors)),
-        Some(reason) => Err(WriteError::Partial { reason, dropped: 0, written: routed_points }),
-        None => Ok(WriteSummary { points: routed_points }),
+    fn observers(&self) -> Observers<'_, B> {
+        let Self { backend, buffers, late_tracker, taps, .. } = self;
+        Observers { backend, buffers, late_tracker, taps }
     }
 }

@@ -6,12 +6,13 @@
 //! the next newline (a multi-line string). The remaining input is then buffered until the body is complete.
 
 use tidemark_line_protocol::{Parser, Step};
-use tidemark_net::pool::Reservation;
+use tidemark_memory::Reservation;
 
-use super::buffers::{BYTES_PER_YIELD, Input, WriteBuffers};
+use super::buffers::WriteBuffers;
 use super::router::Router;
 use super::stream_queue::{STREAMS_MAX, StreamTicket};
-use super::{Backend, WriteError, WriteRequest, WriteSummary, Writer, build_result};
+use super::workspace::{BYTES_PER_YIELD, Input, Workspace};
+use super::{Backend, WriteError, WriteRequest, WriteSummary, Writer};
 
 /// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
 pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
@@ -148,30 +149,17 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
 
     /// Stores all valid points of the completed body. They are durable on success.
     pub(crate) async fn finish(self) -> Result<WriteSummary, WriteError> {
-        let Self {
-            writer,
-            request,
-            mut parser,
-            mut router,
-            mut memory,
-            is_released,
-            unparsed: rest,
-            ticket,
-            ..
-        } = self;
+        let Self { writer, request, mut parser, router, memory, is_released, unparsed: rest, ticket, .. } =
+            self;
         // Fail if the retention policy was dropped since the write began. Dropped shard groups need no check
         // here, because the shard owners reject their batches.
         writer.policy(&request)?;
         ticket.set_idle();
         parser.begin_chunk(true);
-        let sent = if is_released {
-            writer.send(&request, request.consistency, &mut router, &mut |_, _| {}).await
-        } else {
-            Ok(())
-        };
-        let input = Input::Lines(&rest, &mut parser);
-        let parsed = sent.and(writer.route_and_send(&request, &mut router, &mut memory, input).await);
-        parsed.and_then(|()| build_result(router.points(), &router.drops, parser.into_errors().0))
+        let mut work = Workspace::resume(Input::Lines(&rest, parser), router, memory);
+        let sent =
+            if is_released { writer.send(&request, request.consistency, &mut work).await } else { Ok(()) };
+        sent.and(writer.route_and_send(&request, &mut work).await).and_then(|()| work.into_result())
     }
 }
 

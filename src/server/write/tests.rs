@@ -116,7 +116,7 @@ impl Backend for FakeBackend {
     }
 
     fn next_write_version(&self) -> Version {
-        (7, 1)
+        Version::new(7, 1)
     }
 
     async fn write(
@@ -504,7 +504,8 @@ fn lines_that_outgrow_a_step_are_written_once() {
     let body = [wide(0), narrow, wide(1), wide(2)].concat();
     let unlimited = Writer::new(fake_backend(0));
     let expected = write(&unlimited, &body);
-    let [buffered, streamed] = [(); 2].map(|()| Writer::with_memory(fake_backend(0), Pool::new(16 << 20)));
+    let [buffered, streamed] =
+        [(); 2].map(|()| Writer::with_memory(fake_backend(0), Pool::new("write bodies", 16 << 20)));
     assert_eq!(write(&buffered, &body), expected);
     let mut stream = streamed.begin_streaming(request("")).expect("failed to start a streaming write");
     body.as_bytes().chunks(100_000).for_each(|chunk| block_on(stream.push(chunk)));

@@ -80,7 +80,10 @@ mod tests {
             ranges.add(TimeRange::new(start, end), Version::new(version, 0));
         }
         ranges.remove(TimeRange::new(10, 40), |version| version < Version::new(5, 0));
-        assert_eq!(ranges.0, [(TimeRange::new(0, 10), Version::new(1, 0)), (TimeRange::new(10, 20), Version::new(7, 0))]);
+        assert_eq!(
+            ranges.0,
+            [(TimeRange::new(0, 10), Version::new(1, 0)), (TimeRange::new(10, 20), Version::new(7, 0))]
+        );
     }
 
     #[test]

@@ -3,11 +3,11 @@
 //! A file needs its series in key order. The source mostly provides that order, but InfluxDB sorts `t=a!b`
 //! before `t=a`, and its keys may not be canonical. Out-of-order series go into another file.
 
-use tidemark_engine::tsm::{FieldId, TsmWriter};
-use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::data::{Column, Version};
-use tidemark_engine::codec::CompressionTier;
 use smallvec::SmallVec;
+use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::data::{Column, Version};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::tsm::{FieldId, TsmWriter};
 use tidemark_meta::data::shard_position;
 use tidemark_model::FieldType;
 

@@ -2,13 +2,13 @@
 //! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files, and
 //! so does a lost shard that this one has replaced.
 
-use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::data::{ShardId, ShardRef, Version};
-use tidemark_engine::compact::offline::compact_to_single_file;
-use tidemark_engine::compact::manifest::{FileEntry, Manifest};
-use tidemark_engine::compact::file::file_name;
 use std::fs;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::data::{ShardId, ShardRef, Version};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use futures_lite::future::block_on;
 

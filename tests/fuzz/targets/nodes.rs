@@ -6,12 +6,12 @@ use std::rc::Rc;
 
 use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use tidemark_memory::Pool;
 use tidemark_net::mux::client::{ClientState, OutgoingRequest};
 use tidemark_net::mux::connection::FramedConnection;
 use tidemark_net::mux::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use tidemark_net::mux::handshake::{Handshake, HandshakeInfo, RequestLimits, Secret, TrafficClass};
 use tidemark_net::mux::server::ServerState;
-use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::Server;
 use tidemark_net::socket::sim::{Faults, pair};
 
@@ -157,7 +157,7 @@ pub fn frames_seeds() -> Vec<Vec<u8>> {
 
 /// Sends the frames to an RPC server and disconnects. Every call must end and release its memory.
 pub fn calls(bytes: &[u8]) {
-    let (bytes, pool, now) = (fix_frames(bytes), Pool::new(POOL_BYTES), Rc::new(Cell::new(0)));
+    let (bytes, pool, now) = (fix_frames(bytes), Pool::new("requests", POOL_BYTES), Rc::new(Cell::new(0)));
     block_on(async {
         let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
         let clock = Rc::new(move || now.replace(now.get() + 1));

@@ -7,10 +7,10 @@ use tidemark_engine::Error;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::scan::request::*;
+use tidemark_memory::Pool;
 use tidemark_model::{FieldType, TimeRange, Value};
 use tidemark_net::budget::Budget;
 use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
-use tidemark_net::pool::Pool;
 use tidemark_net::socket::sim::{Faults, pair};
 
 const BODY_BYTES_MAX: u64 = 64 << 10;
@@ -24,7 +24,7 @@ pub fn http1(bytes: &[u8]) {
 }
 
 fn exchange(bytes: &[u8]) {
-    let pool = Pool::new(POOL_BYTES);
+    let pool = Pool::new("requests", POOL_BYTES);
     block_on(async {
         let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
         let connections = Connections::new(Budget::new(POOL_BYTES, 8), || 0);

@@ -7,8 +7,8 @@ use tidemark::write::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, W
 use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::Precision;
+use tidemark_memory::Pool;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, MetaError, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
-use tidemark_net::pool::Pool;
 use tidemark_runtime::heap::live_bytes;
 
 const GROUP_NS: i64 = 100;
@@ -83,8 +83,12 @@ fn metadata() -> ClusterMeta {
 
 pub fn write_lines(body: &[u8], allowance: u64) {
     // Like the server's pool, this one grants any claim while it is nearly empty.
-    let bodies =
-        Pool::for_requests(allowance / 4 * 3, allowance, Rc::new(|| Box::pin(std::future::pending())));
+    let bodies = Pool::for_requests(
+        "requests",
+        allowance / 4 * 3,
+        allowance,
+        Rc::new(|| Box::pin(std::future::pending())),
+    );
     let meta = Arc::new(metadata());
     let backend = CheckingBackend { meta, bodies: bodies.clone(), idle_bytes: live_bytes() };
     let request = WriteRequest {

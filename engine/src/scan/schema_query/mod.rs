@@ -13,12 +13,13 @@ mod file_batch;
 mod listing;
 mod reader;
 
+use tidemark_memory::{QueryAccount, Reservation};
+
 use self::listing::Listing;
 use self::reader::{OPEN_NS, SchemaReader};
 use super::budget::Budget;
 use super::request::{ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use super::source::{AccessPattern, ShardFiles, Sources};
-use crate::account::Charge;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::shard::ShardReadView;
@@ -28,7 +29,7 @@ use crate::task::YieldBudget;
 pub async fn query_schema<D: Disk>(
     views: Vec<ShardReadView<D>>,
     request: &SchemaQuery,
-    charge: Option<Charge>,
+    charge: Option<Reservation<QueryAccount>>,
 ) -> Result<SchemaQueryReply> {
     query_schema_from_sources(&views, request, charge).await
 }
@@ -37,7 +38,7 @@ pub async fn query_schema<D: Disk>(
 pub(crate) async fn query_schema_from_sources<D: Disk>(
     shards: &[impl ShardFiles<D>],
     request: &SchemaQuery,
-    charge: Option<Charge>,
+    charge: Option<Reservation<QueryAccount>>,
 ) -> Result<SchemaQueryReply> {
     let (budget, yield_budget) = (Budget::new(request.budget_bytes, charge), YieldBudget::new());
     if request.kind == SchemaQueryKind::Cost {

@@ -23,12 +23,12 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
 
 use self::series::{MirrorFile, SeriesInput};
 use super::request::ScanCost;
 use super::select::matching_positions;
-use crate::account::Charge;
 use crate::cache::SeriesReader;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::Mask;
@@ -208,7 +208,7 @@ pub(crate) struct Sources<D: Disk> {
     /// What opening the sources has reserved from the budget.
     pub reserved_bytes: u64,
     /// The account for blocks that have just been decoded.
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     /// Never borrowed across an await.
     chunk_table: RefCell<ChunkTable>,
     /// Never borrowed across an await.
@@ -242,7 +242,7 @@ impl<D: Disk> Sources<D> {
             }
         }
         match pinned_pool {
-            Some(pool) if pool.used().saturating_sub(own_bytes) > pool.max() => Err(pool.reject()),
+            Some(pool) if pool.used().saturating_sub(own_bytes) > pool.limit() => Err(pool.reject().into()),
             _ => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ impl<D: Disk> Store<D> {
     pub fn back_pressure(&self) -> Option<u64> {
         let inner = &*self.0;
         let is_blocked = inner.commit.capacity_waiters.get() > 0
-            || inner.pools.write.is_full()
+            || inner.pools.write.free() == 0
             || self.is_index_full()
             || self.is_wal_full();
         // The replay takes the snapshots that it needs, and the others follow it.

@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
+use tidemark_memory::Reservation;
 
 use self::state::{CommitOperation, Completion, PendingCommit, version_min};
 use super::replication::Admission;
@@ -17,7 +18,6 @@ use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
-use crate::pool::Reservation;
 use crate::task::YieldBudget;
 use crate::wal::Wal;
 
@@ -121,17 +121,17 @@ impl<D: Disk> Store<D> {
     /// `Error::Full` if the write pool, the index pool or the WAL is currently full. The WAL takes every
     /// write that passes, so it can exceed its limit by the size of the commit queue.
     fn reserve_capacity(&self, bytes: u64) -> Result<Reservation> {
-        let max = self.0.pools.write.max();
+        let max = self.0.pools.write.limit();
         if bytes > max {
             return Err(Error::Limit { name: "write pool".into(), requested: bytes, max });
         }
         if self.is_index_full() {
-            return Err(self.0.pools.index.reject());
+            return Err(self.0.pools.index.reject().into());
         }
         if self.is_wal_full() {
             return Err(Error::Full { what: "the WAL".into() });
         }
-        self.0.pools.write.reserve(bytes)
+        Ok(self.0.pools.write.try_reserve(bytes)?)
     }
 
     pub(super) fn is_wal_full(&self) -> bool {
@@ -145,7 +145,7 @@ impl<D: Disk> Store<D> {
         let (pool, needed) = (&inner.pools.write, pool_bytes(writes));
         loop {
             let seen = inner.commit.capacity_freed.count();
-            let lacks_memory = self.is_index_full() || pool.free() < needed && needed <= pool.max();
+            let lacks_memory = self.is_index_full() || pool.free() < needed && needed <= pool.limit();
             let awaits_wal = self.is_wal_full() && !inner.space.is_full.get();
             if !(lacks_memory || awaits_wal) || self.read_only_error().is_some() {
                 return;

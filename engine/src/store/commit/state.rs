@@ -4,10 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
+
 use crate::compact::tombstone::Tombstone;
 use crate::data::{ShardRef, Version};
 use crate::error::Result;
-use crate::pool::Reservation;
 use crate::store::ShardWrite;
 use crate::task::Signal;
 use crate::wal::Entry;

@@ -71,7 +71,7 @@ impl<D: Disk> ForeignEntries<D> {
             }
         };
         let (mut part, mut bytes) = (Vec::new(), 0);
-        while wal.entries > 0 && bytes as u64 <= inner.pools.write.max() / POOL_DIVISOR {
+        while wal.entries > 0 && bytes as u64 <= inner.pools.write.limit() / POOL_DIVISOR {
             let Some(group) = replay.next().await? else {
                 let what =
                     format!("{} entries that were valid at startup are no longer readable", wal.entries);

@@ -4,6 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use tidemark_memory::Reservation;
+
 use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::error::Error;
@@ -81,6 +83,7 @@ pub(super) struct UnflushedEntries {
 pub(super) struct DeferredWrite {
     pub write: ShardWrite,
     pub sequence: u64,
+    pub memory: Reservation,
 }
 
 /// Durable writes that have not been applied to the caches since startup.

@@ -55,17 +55,17 @@ impl<D: Disk> Store<D> {
     /// Returns whether a new write should be deferred. If too many bytes are already deferred, returns false,
     /// and the caller must wait for the replay to finish.
     pub(in crate::store) fn should_defer_writes(&self) -> bool {
-        let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
+        let bytes_max = (self.0.pools.write.limit() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
         self.is_replaying_wal() && self.0.replay.unapplied.borrow().deferred_bytes <= bytes_max
     }
 
     /// Defers a durable write until the WAL is replayed. `sequence` is the sequence number of its WAL record.
     pub(in crate::store) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
-        self.0.pools.write.charge(bytes);
+        let memory = self.0.pools.write.charge(bytes);
         let mut unapplied = self.0.replay.unapplied.borrow_mut();
         unapplied.deferred_bytes += bytes;
-        unapplied.deferred_writes.push_back(DeferredWrite { write, sequence });
+        unapplied.deferred_writes.push_back(DeferredWrite { write, sequence, memory });
     }
 
     /// Applies the unflushed WAL entries and the deferred writes to the caches. Returns immediately if there
@@ -82,7 +82,7 @@ impl<D: Disk> Store<D> {
             self.set_read_only(&error);
             inner.replay.unapplied.borrow_mut().error = Some(error);
         }
-        while let Some(DeferredWrite { write, sequence }) = self.pop_deferred_write() {
+        while let Some((write, sequence)) = self.pop_deferred_write() {
             self.apply_write(write, sequence);
             yield_now().await;
         }
@@ -94,13 +94,11 @@ impl<D: Disk> Store<D> {
         inner.background.signal.raise();
     }
 
-    fn pop_deferred_write(&self) -> Option<DeferredWrite> {
+    fn pop_deferred_write(&self) -> Option<(ShardWrite, u64)> {
         let mut unapplied = self.0.replay.unapplied.borrow_mut();
         let next = unapplied.deferred_writes.pop_front()?;
-        let bytes = next.write.batch.as_bytes().len() as u64;
-        unapplied.deferred_bytes -= bytes;
-        self.0.pools.write.release(bytes);
-        Some(next)
+        unapplied.deferred_bytes -= next.memory.bytes();
+        Some((next.write, next.sequence))
     }
 
     /// Applies the unflushed WAL entries in `sequences`. Fails if fewer than `records` records are readable.

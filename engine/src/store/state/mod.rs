@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use hashbrown::HashSet;
+use tidemark_memory::Reservation;
 
 use super::StoreOptions;
 use super::background::state::BackgroundState;
@@ -82,6 +83,9 @@ pub(super) struct Inner<D: Disk> {
     pub exports: RefCell<Vec<Export<D>>>,
     /// Total size of all shard caches.
     pub cache_size: Cell<CacheSize>,
+    /// The two parts of `cache_size`, in the write pool and the index pool.
+    pub cached_rows: RefCell<Reservation>,
+    pub cached_index: RefCell<Reservation>,
     pub yield_budget: YieldBudget,
     /// The error that made the store read-only.
     pub read_only_error: OnceCell<Error>,

@@ -38,6 +38,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
+use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 
 use super::block::{BlockExtent, GroupChunks, take_chunks};
@@ -48,7 +49,6 @@ use crate::codec::varint::{
     take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64, take_varint,
 };
 use crate::limits::BLOCK_ROWS_MAX;
-use crate::pool::MemoryCharge;
 
 pub(crate) use self::builder::PageBuilder;
 pub use self::top_level::{TopEntry, TopLevel};
@@ -109,7 +109,7 @@ pub struct IndexPage {
     /// False for a slice that ends before its page does.
     pub has_last_series: bool,
     /// Set if the page was evicted from the block cache while in use.
-    pub(super) charge: OnceCell<MemoryCharge>,
+    pub(super) charge: OnceCell<Reservation>,
 }
 
 impl IndexPage {

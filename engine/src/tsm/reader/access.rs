@@ -6,7 +6,8 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Range;
 use std::rc::{Rc, Weak};
 
-use crate::pool::MemoryCharge;
+use tidemark_memory::Reservation;
+
 use crate::tsm::block_cache::BlockCache;
 use crate::tsm::eviction::Stamp;
 use crate::tsm::extent::Extent;
@@ -95,7 +96,7 @@ pub(super) struct BlockPattern {
     share: Option<Rc<()>>,
     /// Set by an I/O error, after which the reader reads only what it needs.
     pub has_failed: bool,
-    charge: MemoryCharge,
+    charge: Reservation,
 }
 
 /// A sequence of reads in which each block is close to the one before.

@@ -19,8 +19,8 @@ use ::raft::{RawNode, SnapshotStatus, StateRole};
 use hashbrown::HashMap;
 use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
-use tidemark_engine::pool::Reservation;
 use tidemark_engine::{Error, Result};
+use tidemark_memory::Reservation;
 use tidemark_runtime::Priority;
 
 use super::config::{TICK, is_only_voter, new_raw_node};

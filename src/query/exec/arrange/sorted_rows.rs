@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::data::Column;
+use tidemark_memory::Reservation;
 use tidemark_model::{FieldType, Value};
 
 use super::sort_key;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::operators::SortKey;
 use crate::rows::{RowBatch, SeriesId};
@@ -40,7 +41,7 @@ pub(super) struct SortedRows {
     rows: BTreeMap<Vec<u8>, Row>,
     /// The number of rows received. It ends each key, so that equal rows keep their order.
     received: u64,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
     context: QueryContext,
 }
 

@@ -17,6 +17,7 @@ use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::request::{ScanChunk, ScanGroup, ScanOutput};
 use tidemark_engine::task::YieldBudget;
 use tidemark_engine::task::sort::drop_gradually;
+use tidemark_memory::Reservation;
 use tidemark_model::{FieldType, TimeRange, series_key};
 
 use self::interleave::{Block, Interleaver, SeriesRows, SharedBlock};
@@ -26,7 +27,7 @@ use super::pushed::Pushed;
 use super::read_mode::shares_a_tag_set;
 use super::scan::{scan_request, start_scan};
 use super::tie_order::TIED_SERIES_MAX;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::functions::reduce::Reduce;
 use crate::functions::steps::PASS_NS;
@@ -83,7 +84,7 @@ pub(super) struct BySeriesSource<'a, D: DataSource> {
     shard_groups: Option<Vec<TimeRange>>,
     current: Option<(Rc<SeriesId>, Interleaver)>,
     /// The memory of the rows that remain in `current`.
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
 }
 
 impl<'a, D: DataSource> BySeriesSource<'a, D> {
@@ -134,7 +135,6 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
             }
             let mut loaded = LoadedSeries::default();
             let result = Box::pin(self.load_tag_set(&mut loaded)).await;
-            self.context.track_memory(-loaded.bytes)?;
             let is_short = loaded.has_short_series();
             let (Ok(Some(group)), false) = (&result, is_short) else {
                 self.context.record_scan_peak(self.merged.peak_bytes());
@@ -159,14 +159,12 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
     async fn load_tag_set(&mut self, loaded: &mut LoadedSeries) -> Result<Option<ScanGroup>> {
         let Some(first) = self.merged.peek_group().await? else { return Ok(None) };
         let values: Vec<_> = first.iter().take(self.plan.dimensions.len()).map(<[u8]>::to_vec).collect();
-        let group = ScanGroup { values };
+        let (group, mut memory) = (ScanGroup { values }, Reservation::new(&self.context));
         while !loaded.has_short_series()
             && let Some(blocks) = self.merged.read_unmerged(&group, split_by_series).await?
         {
             for (key, block) in blocks {
-                let bytes = (BLOCK_BYTES + key.len() + ROW_BYTES * block.times.len()) as i64;
-                loaded.bytes += bytes;
-                self.context.track_memory(bytes)?;
+                memory.grow((BLOCK_BYTES + key.len() + ROW_BYTES * block.times.len()) as u64)?;
                 self.context.consume_cpu_budget(BLOCK_NS + block.times.len() as u64).await?;
                 loaded.add(key, block);
             }
@@ -193,8 +191,6 @@ fn separating_tags<'a>(tags: &'a [Vec<u8>], keys: &[Vec<u8>]) -> &'a [Vec<u8>] {
 struct LoadedSeries {
     /// A series can have several ascending parts, because its shard groups may be on different cores.
     by_key: BTreeMap<Vec<u8>, Vec<SeriesRows>>,
-    /// The memory that is counted against the query's budget.
-    bytes: i64,
     rows: usize,
     /// The timestamps of the last block, which the next one usually repeats.
     times: Rc<[i64]>,

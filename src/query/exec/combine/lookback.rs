@@ -9,8 +9,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use tidemark_engine::data::TagFilter;
+use tidemark_memory::Reservation;
 
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::row_stream::{Cursor, RowStream};
 use crate::plan::{Plan, PlannedSource};
@@ -41,7 +42,7 @@ pub(super) struct Lookback<'a, D> {
     /// The series of the last batch from `source`.
     previous: Option<Rc<SeriesId>>,
     ready: VecDeque<RowBatch>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
 }
 
 impl<'a, D: DataSource> Lookback<'a, D> {

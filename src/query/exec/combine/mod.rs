@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::data::{Column, ColumnData};
+use tidemark_memory::Reservation;
 
 use self::lookback::Lookback;
 use self::parts::{PartInput, PartReader};
@@ -17,7 +18,7 @@ use self::periods::WindowPairs;
 use super::calls::join;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::Points;
 use crate::functions::counter::CounterFunction;

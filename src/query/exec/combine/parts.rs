@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::data::Column;
 use tidemark_influxql::ast::Fill;
+use tidemark_memory::Reservation;
 use tidemark_model::FieldType;
 
 use super::periods::WindowPairs;
 use super::{CALL_NS, DateKey, first_in_order};
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::input_batch::cast;
 use crate::exec::row_stream::Cursor;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_memory::Reservation;
+
 use super::parts::{PartReader, ROW_NS};
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::Points;
 use crate::functions::shift::Shift;
@@ -18,7 +20,7 @@ const PAIR_NS: u64 = 1_000;
 /// Caches [`Shift::later_window`], because all series need the same windows.
 pub(super) struct WindowPairs {
     later: BTreeMap<i64, Option<i64>>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
 }
 
 impl WindowPairs {

@@ -11,6 +11,7 @@ use std::rc::Rc;
 
 use tidemark_engine::data::Column;
 use tidemark_engine::scan::order_key;
+use tidemark_memory::Reservation;
 use tidemark_model::{FieldType, Value};
 
 use self::partition::{Tags, partition};
@@ -20,7 +21,7 @@ use super::input_batch::cast;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
 use super::select_stream::window_limit_error;
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::{Result, collision};
 use crate::functions::fill::fill_columns;
 use crate::functions::histogram::Histogram;

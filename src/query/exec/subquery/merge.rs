@@ -4,8 +4,9 @@ use std::rc::Rc;
 
 use tidemark_engine::data::Column;
 use tidemark_engine::scan::merge_queue::MergeQueue;
+use tidemark_memory::Reservation;
 
-use crate::context::{QueryContext, Reservation};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::steps::STEP_ROWS;
 use crate::plan::{Plan, RowOrder};
@@ -31,7 +32,7 @@ pub(crate) struct SeriesMerge {
     heads: MergeQueue<Head>,
     /// The sort key, rank and time of the first row after which an inner series was truncated.
     end: Option<((i64, i64), i64)>,
-    memory: Reservation,
+    memory: Reservation<QueryContext>,
     pub bytes: u64,
     /// The earliest and the latest time, if each batch is sorted.
     pub span: (i64, i64),

@@ -192,11 +192,8 @@ mod tests {
         let batches: Vec<_> = batches.iter().map(|sizes| batch(sizes)).collect();
         let stored = RefCell::new(Vec::new());
         let responses = block_on(send_in_parts(batches.iter(), async |parts: &[Part<'_>]| {
-            assert!(
-                parts
-                    .iter()
-                    .all(|(_, part)| part.are_types_checked() && part.version() == tidemark_engine::data::Version::new(7, 1))
-            );
+            assert!(parts.iter().all(|(_, part)| part.are_types_checked()
+                && part.version() == tidemark_engine::data::Version::new(7, 1)));
             let sizes: Vec<_> =
                 parts.iter().flat_map(|(_, part)| part.rows()).map(|row| row.timestamp).collect();
             let response = if sizes.iter().sum::<i64>() > 10 {

@@ -3,7 +3,7 @@
 //! A rejected peer never reaches the service. It receives the reason for the rejection, which is also logged
 //! at most once a minute.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::data::NodeId;
+use tidemark_memory::{Pool, Reservation};
 use tidemark_net::Error;
-use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::mux::handshake::HandshakeError;
-use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
 use tidemark_runtime::Priority;
@@ -45,7 +45,7 @@ pub struct Server {
     shutdown: flume::Receiver<()>,
     connections: RefCell<Vec<Weak<server::Server>>>,
     /// The memory of all connections, updated on each tick.
-    charge: OnceCell<Charge>,
+    charge: RefCell<Option<Reservation<ConnectionAccount>>>,
 }
 
 impl Server {
@@ -56,13 +56,13 @@ impl Server {
         let runtime = handshaker.runtime.clone();
         let server = Rc::new(Self {
             handshaker,
-            memory: Pool::new(memory_bytes),
+            memory: Pool::new("requests from nodes", memory_bytes),
             service,
             pending_handshakes,
             shutdown_sender,
             shutdown,
             connections,
-            charge: OnceCell::new(),
+            charge: RefCell::new(None),
         });
         let weak_server = Rc::downgrade(&server);
         runtime.clone().spawn(Priority::Control, async move {
@@ -77,7 +77,7 @@ impl Server {
 
     /// Counts the connections in `budget`. Clients then get less, but peers never wait and are never shed.
     pub(crate) fn charge_to(&self, budget: &Budget) {
-        self.charge.get_or_init(|| budget.charge(Usage::Buffer, 0));
+        self.charge.borrow_mut().get_or_insert_with(|| budget.charge(Usage::Buffer, 0));
     }
 
     fn tick(&self) {
@@ -86,8 +86,8 @@ impl Server {
             connection.tick();
             bytes += CONNECTION_BYTES + connection.trim();
         });
-        if let Some(charge) = self.charge.get() {
-            charge.set(bytes);
+        if let Some(charge) = &mut *self.charge.borrow_mut() {
+            charge.set(bytes as u64);
         }
     }
 

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldTypes;
@@ -17,6 +16,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, Schema
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
 use tidemark_engine::task::notify::LocalMutex;
 use tidemark_engine::{Error, Result};
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
 use tidemark_runtime::LocalFuture;
 
@@ -85,7 +85,11 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
         Box::pin(async move { server.handle(request).await })
     }
 
-    fn scan(&self, request: ScanRequest, account: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
+    fn scan(
+        &self,
+        request: ScanRequest,
+        account: QueryAccount,
+    ) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         let server = Rc::clone(self);
         Box::pin(async move { server.open_scan(request, account).await })
     }
@@ -93,7 +97,7 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
     fn send_scan(
         &self,
         request: ScanRequest,
-        account: Account,
+        account: QueryAccount,
         batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()> {
@@ -387,14 +391,18 @@ impl<D: Disk> Server<D> {
         stats
     }
 
-    async fn query_schema(&self, request: SchemaQuery, mut charge: Charge) -> Result<SchemaQueryReply> {
+    async fn query_schema(
+        &self,
+        request: SchemaQuery,
+        mut charge: Reservation<QueryAccount>,
+    ) -> Result<SchemaQueryReply> {
         charge.cover(SHARD_READ_BYTES * request.shards.len() as u64)?;
         let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
         tidemark_engine::scan::query_schema(sources, &request, Some(charge.sibling())).await
     }
 
-    async fn open_scan(&self, request: ScanRequest, account: Account) -> Result<Box<dyn OnDemandScan>> {
-        let mut charge = Charge::new(account);
+    async fn open_scan(&self, request: ScanRequest, account: QueryAccount) -> Result<Box<dyn OnDemandScan>> {
+        let mut charge = Reservation::from(account);
         charge.cover(size_of::<Scan<D>>() as u64 + SHARD_READ_BYTES * request.shards.len() as u64)?;
         let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
         let scan = Scan::<D>::start(sources, request, Some(charge.sibling())).await?;
@@ -405,7 +413,7 @@ impl<D: Disk> Server<D> {
     async fn send_batches(
         &self,
         request: ScanRequest,
-        account: Account,
+        account: QueryAccount,
         batches: flume::Sender<Result<ScanBatch>>,
     ) {
         if let Err(error) = self.scan_into(request, account, &batches).await {
@@ -416,7 +424,7 @@ impl<D: Disk> Server<D> {
     async fn scan_into(
         &self,
         request: ScanRequest,
-        account: Account,
+        account: QueryAccount,
         batches: &flume::Sender<Result<ScanBatch>>,
     ) -> Result<()> {
         let mut scan = self.open_scan(request, account.clone()).await?;
@@ -438,7 +446,7 @@ impl<D: Disk> Server<D> {
 struct LocalScan<D: Disk> {
     scan: Scan<D>,
     /// Covers the scan itself and its views of the shards.
-    _charge: Charge,
+    _charge: Reservation<QueryAccount>,
 }
 
 impl<D: Disk> OnDemandScan for LocalScan<D> {

@@ -17,8 +17,8 @@ use tidemark_influxql::ast::*;
 use tidemark_influxql::regex::Pattern;
 use tidemark_influxql::{MemoryBudget, bounded_name, check_size};
 use tidemark_line_protocol::{Points, Precision};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_net::http1::{RequestBody, content_length};
-use tidemark_net::pool::{Pool, Reservation};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::Series;
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use prost::encoding::{encode_varint, message};
-use tidemark_engine::account::{Charge, ChargedBytes};
+use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
@@ -65,7 +65,7 @@ impl Blocks {
 #[derive(Default)]
 pub(super) struct ResponseSink {
     name_matchers: Vec<NameMatcher>,
-    charge: Charge,
+    charge: Reservation<QueryAccount>,
     finished: Blocks,
     /// The series that may get more samples.
     current: Blocks,
@@ -114,12 +114,12 @@ impl ResponseSink {
         self.finished.compress(1)?;
         response.append_field(self.finished)?;
         response.compress(1)?;
-        Ok(Bytes::from_owner(ChargedBytes(response.compressed, self.charge)))
+        Ok(Bytes::from_owner(ReservedBytes(response.compressed, self.charge)))
     }
 }
 
 impl ResultSink for ResponseSink {
-    fn attach(&mut self, charge: Charge) {
+    fn attach(&mut self, charge: Reservation<QueryAccount>) {
         self.charge = charge;
     }
 

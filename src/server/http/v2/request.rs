@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use tidemark_influxql::{parse_statement, quote_ident};
+use tidemark_memory::Reservation;
 use tidemark_meta::{ClusterMeta, MetaError, Privilege, RetentionPolicyInfo, UserInfo};
 use tidemark_net::http1::{RequestBody, content_length};
-use tidemark_net::pool::Reservation;
 use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
 

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 use tidemark_line_protocol::Precision;
+use tidemark_memory::Reservation;
 use tidemark_net::http1::{RequestBody, content_length};
-use tidemark_net::pool::Reservation;
 
 use super::rejects::{reserve_for_checks, senders};
 use super::reply::HttpResult;

@@ -9,9 +9,9 @@ use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryRe
 use tidemark_engine::store::DropReason;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::{Parser, Point, Rejection, Scratch, Sink, SinkAction, Step};
+use tidemark_memory::Reservation;
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, shard_group};
 use tidemark_model::{FieldType, TimeRange};
-use tidemark_net::pool::Reservation;
 use tidemark_query::{DataSource, PolicyName};
 
 use crate::error::ApiError;

@@ -9,8 +9,8 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
 use tidemark_line_protocol::Points;
+use tidemark_memory::Reservation;
 use tidemark_net::http1::{Encoding, RequestBody, ResponseBody, content_length, is_length_missing};
-use tidemark_net::pool::Reservation;
 use tidemark_net::socket::Peer;
 
 use super::json_items::{BodyError, ITEM_BYTES_MAX, ITEM_NODES_MAX, for_each_item};
@@ -91,7 +91,7 @@ impl<B: Backend> OpenTsdbInput<B> {
             body.collect(Encoding::from_headers(&parts.headers), BODY_BYTES_MAX, self.body_pool.empty());
         let (body, mut reservation) = collected.await.map_err(read_error)?.into_parts();
         let total = (reservation.bytes() + expanded_bytes(body.len())).min(reservation.limit());
-        reservation.grow_to(total, total).await.map_err(read_error)?;
+        reservation.grow_to(total, total).await.map_err(|error| read_error(error.into()))?;
         Ok((body, reservation))
     }
 

@@ -93,7 +93,8 @@ fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
     recorder.add_rows(b"other", &[(50, (1, 0))]);
     assert_eq!(tracker.replace_watches(vec![watch(110)]), []);
     recorder.on_stored(0);
-    let replica_ranges = vec![(TimeRange::new(0, 10), Version::new(3, 0)), (TimeRange::new(100, 110), Version::new(2, 0))];
+    let replica_ranges =
+        vec![(TimeRange::new(0, 10), Version::new(3, 0)), (TimeRange::new(100, 110), Version::new(2, 0))];
     assert_eq!(
         tracker.replace_watches(vec![]),
         [LatePointRanges { watch_id: 0, ranges: Vec::new(), replica_ranges }]

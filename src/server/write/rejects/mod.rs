@@ -7,11 +7,12 @@
 
 pub(crate) mod classify;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::OnceCell;
 use std::future::Future;
 use std::rc::Rc;
 
 use tidemark_line_protocol::{Limits, Points, Precision};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_meta::{ContainerId, View};
 use tidemark_net::socket::Peer;
 use tidemark_query::Reject;
@@ -86,16 +87,7 @@ struct QueuedWrite {
     now: i64,
     unsigned: bool,
     validate_keys: bool,
-    _reservation: QueueReservation,
-}
-
-/// A reservation of queue bytes, released on drop.
-struct QueueReservation(Rc<Cell<usize>>, usize);
-
-impl Drop for QueueReservation {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - self.1);
-    }
+    _memory: Reservation,
 }
 
 /// One core's queue of rejected writes. Cheap to clone.
@@ -103,25 +95,17 @@ impl Drop for QueueReservation {
 pub struct RejectCollector {
     sender: flume::Sender<QueuedWrite>,
     receiver: flume::Receiver<QueuedWrite>,
-    /// Estimated size of the queued writes.
-    queued_bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
     meta_view: Rc<OnceCell<View>>,
-    /// Further rejected writes are not recorded. Also set by `run`.
-    queued_bytes_max: Rc<Cell<usize>>,
+    /// The estimated size of the queued writes. While it is full, no more are recorded. Also set by `run`.
+    memory: Rc<OnceCell<Pool>>,
 }
 
 impl Default for RejectCollector {
     fn default() -> Self {
-        // `queued_bytes_max` bounds this channel.
+        // `memory` bounds this channel.
         let (sender, receiver) = flume::unbounded();
-        Self {
-            sender,
-            receiver,
-            queued_bytes: Rc::default(),
-            meta_view: Rc::default(),
-            queued_bytes_max: Rc::default(),
-        }
+        Self { sender, receiver, meta_view: Rc::default(), memory: Rc::default() }
     }
 }
 
@@ -177,10 +161,9 @@ impl RejectCollector {
 
     fn add(&self, request: &WriteRequest<'_>, bytes: usize, build: impl FnOnce() -> (Payload, Senders)) {
         let bytes = bytes + ENTRY_OVERHEAD_BYTES;
-        if self.queued_bytes.get() >= self.queued_bytes_max.get() || bytes > ENTRY_BYTES_MAX {
+        let Some(pool) = self.memory.get().filter(|pool| pool.free() > 0 && bytes <= ENTRY_BYTES_MAX) else {
             return;
-        }
-        self.queued_bytes.set(self.queued_bytes.get() + bytes);
+        };
         let (payload, senders) = build();
         let queued = QueuedWrite {
             payload,
@@ -194,7 +177,7 @@ impl RejectCollector {
             now: request.now,
             unsigned: request.unsigned,
             validate_keys: request.validate_keys,
-            _reservation: QueueReservation(Rc::clone(&self.queued_bytes), bytes),
+            _memory: pool.charge(bytes as u64),
         };
         let _ = self.sender.send(queued);
     }
@@ -207,7 +190,7 @@ impl RejectCollector {
         limits: Limits,
     ) -> impl Future<Output = ()> + use<> {
         self.meta_view.get_or_init(|| cores.view().clone());
-        self.queued_bytes_max.set(cores.memory().rejects as usize);
+        self.memory.get_or_init(|| Pool::new("rejected writes", cores.memory().rejects));
         let receiver = self.receiver.clone();
         async move {
             while let Ok(first) = receiver.recv_async().await {
@@ -291,7 +274,7 @@ mod tests {
     #[test]
     fn queue_is_bounded_and_holds_only_rejections() {
         let rejects = RejectCollector::default();
-        rejects.queued_bytes_max.set(3 * BODY_BYTES_MAX);
+        let pool = rejects.memory.get_or_init(|| Pool::new("rejected writes", 3 * BODY_BYTES_MAX as u64));
         rejects.record_lines(&request(""), &Ok(WriteSummary::default()), b"m v=1", || {
             panic!("a successful write must not be queued")
         });
@@ -305,7 +288,7 @@ mod tests {
         }
         assert_eq!(rejects.receiver.len(), 3);
         drop(rejects.receiver.drain());
-        assert_eq!(rejects.queued_bytes.get(), 0);
+        assert_eq!(pool.used(), 0);
         (0..100_000)
             .for_each(|_| rejects.record_lines(&request(""), &parse_failure(), b"m", Senders::default));
         assert!(rejects.receiver.len() < 10_000);

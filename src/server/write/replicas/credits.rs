@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_lite::future::{or, poll_once};
 use tidemark_engine::data::NodeId;
-use tidemark_net::pool::{Pool, Reservation};
+use tidemark_memory::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 
 use super::acks::AckTracker;
@@ -60,7 +60,7 @@ impl SendCredits {
     /// costs grow with the number of owners. A write that exceeds its owner's part is sent alone.
     fn cost(&self, node: NodeId, bytes: u64) -> (Pool, u64) {
         let mut pools = self.pools.borrow_mut();
-        let pool = pools.entry(node).or_insert_with(|| Pool::new(self.total_bytes)).clone();
+        let pool = pools.entry(node).or_insert_with(|| Pool::new("deliveries", self.total_bytes)).clone();
         let parts = (pools.len() as u64).max(self.total_bytes / OWNER_BYTES_MAX);
         (pool, ((bytes + DELIVERY_BYTES) * parts).min(self.total_bytes))
     }

@@ -4,9 +4,9 @@
 //! every retry would be stored and hinted again, which would prolong recovery. A repeated batch is therefore
 //! rejected without being written until the level can be met.
 
-use tidemark_engine::data::Version;
 use std::cell::RefCell;
 use std::collections::HashSet;
+use tidemark_engine::data::Version;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -1,20 +1,30 @@
-//! Limits the memory that one core uses for requests.
+//! A limit on one use of memory on one core.
 //!
-//! A request is charged as it grows, and declares a *claim*: the size that it expects to reach. It grows only
-//! while its whole claim fits. The request that grew last can therefore always finish, so half-read bodies
-//! wait for each other without deadlock, and a slow sender does not hold memory for bytes that it has not
-//! sent. If requests outgrow their claims and block each other, one of them fails.
+//! Memory is counted in three ways:
+//!
+//! - [`Pool::try_reserve`] fails if the pool is full.
+//! - [`Pool::charge`] and [`Reservation::set`] count what is already allocated, such as the cache's arenas,
+//!   and the owner checks the limit before its next operation. A pool can therefore exceed its limit by the
+//!   allocations of one operation.
+//! - [`Pool::reserve`] and [`Reservation::grow_to`] wait for room.
+//!
+//! A request that waits declares a *claim*: the size that it expects to reach. It grows only while its whole
+//! claim fits. The request that grew last can therefore always finish, so half-read bodies wait for each
+//! other without deadlock, and a slow sender does not hold memory for bytes that it has not sent. If requests
+//! outgrow their claims and block each other, one of them fails.
 //!
 //! Requests that hold no memory yet start in FIFO order, after those that do.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 
 use crate::error::{Error, Result};
+use crate::queue::{Ticket, WaitQueue};
+use crate::reservation::{Account, Reservation};
 
 /// Claims up to this size do not queue behind larger ones.
 pub const SMALL_CLAIM_BYTES: u64 = 64 << 10;
@@ -28,12 +38,13 @@ const WAIT_INTERVALS_MAX: u32 = 4 * STALLED_INTERVALS_MAX;
 /// Returns a future that completes after one interval.
 pub type Timer = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
 
-/// One per core, cheap to clone.
+/// A handle to one of a core's pools. Cheap to clone.
 #[derive(Clone)]
 pub struct Pool(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
+    name: &'static str,
     limit: u64,
     /// The maximum size of one reservation.
     allowance: u64,
@@ -45,40 +56,51 @@ struct Inner {
     large: Cell<u64>,
     timer: Option<Timer>,
     used: Cell<u64>,
-    next_ticket: Cell<u64>,
-    /// Tickets and wakers of the waiters that are served in FIFO order.
-    waiting: RefCell<VecDeque<(u64, Waker)>>,
-    /// The waiters that are served as soon as they fit, by ticket.
-    growing: RefCell<BTreeMap<u64, Growth>>,
+    peak: Cell<u64>,
+    rejections: Cell<u64>,
+    /// The waiters that are served in FIFO order.
+    starting: RefCell<WaitQueue<Need>>,
+    /// The waiters that are served as soon as they fit.
+    growing: RefCell<WaitQueue<Need>>,
     /// The number of waits that have succeeded.
     served: Cell<u64>,
     is_stalled: Cell<bool>,
 }
 
-struct Growth {
+/// What a waiter holds, and the size that it expects to reach.
+struct Need {
     held: u64,
     claim: u64,
-    waker: Waker,
 }
 
 impl Pool {
-    pub fn new(limit_bytes: u64) -> Self {
-        Self(Rc::new(Inner { limit: limit_bytes, allowance: limit_bytes, ..Inner::default() }))
+    /// Creates a pool of `limit` bytes. `name` appears in its errors.
+    pub fn new(name: &'static str, limit: u64) -> Self {
+        Self(Rc::new(Inner { name, limit, allowance: limit, ..Inner::default() }))
     }
 
     /// Creates a pool whose waits time out. One request may hold `allowance` bytes. If that exceeds `limit`,
     /// such a request proceeds while the others hold at most an eighth of the pool. They can still use a
     /// third of it, so that a slow upload does not block them.
-    pub fn for_requests(limit: u64, allowance: u64, timer: Timer) -> Self {
+    pub fn for_requests(name: &'static str, limit: u64, allowance: u64, timer: Timer) -> Self {
         let (slack, side_room) = (limit / 8, if allowance > limit { limit / 3 } else { 0 });
-        Self(Rc::new(Inner { limit, allowance, slack, side_room, timer: Some(timer), ..Inner::default() }))
+        Self(Rc::new(Inner {
+            name,
+            limit,
+            allowance,
+            slack,
+            side_room,
+            timer: Some(timer),
+            ..Inner::default()
+        }))
     }
 
     /// Returns whether requests are waiting, and none has been served for an interval.
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         self.0.is_stalled.get()
     }
 
+    #[inline]
     pub fn limit(&self) -> u64 {
         self.0.limit
     }
@@ -88,16 +110,61 @@ impl Pool {
         self.0.allowance
     }
 
+    #[inline]
     pub fn used(&self) -> u64 {
         self.0.used.get()
     }
 
-    /// Returns an empty reservation that can be grown.
-    pub fn empty(&self) -> Reservation {
-        Reservation { pool: self.clone(), bytes: 0 }
+    #[inline]
+    pub fn free(&self) -> u64 {
+        self.limit().saturating_sub(self.used())
     }
 
-    /// Reserves `bytes` without waiting. Fails as [`Reservation::grow`] does.
+    /// Returns the most that the pool has held.
+    pub fn peak(&self) -> u64 {
+        self.0.peak.get()
+    }
+
+    /// Returns how often a reservation could not grow without waiting, or the owner [rejected](Self::reject)
+    /// work.
+    pub fn rejections(&self) -> u64 {
+        self.0.rejections.get()
+    }
+
+    /// Returns the error for work that finds this pool full.
+    pub fn full_error(&self) -> Error {
+        Error::Full { pool: self.0.name, requested: self.used(), limit: self.allowance() }
+    }
+
+    /// Counts work that the owner rejects because of this pool, and returns its error.
+    pub fn reject(&self) -> Error {
+        self.0.rejections.update(|count| count + 1);
+        self.full_error()
+    }
+
+    /// Returns an empty reservation that can be grown.
+    #[inline]
+    pub fn empty(&self) -> Reservation {
+        Reservation::new(self)
+    }
+
+    /// Counts `bytes` that are already allocated, regardless of the limit.
+    #[inline]
+    pub fn charge(&self, bytes: u64) -> Reservation {
+        self.count(0, bytes);
+        Reservation { account: self.clone(), bytes }
+    }
+
+    /// Lends `bytes` to the user of another pool that is full. A pool lends only what it does not need: half
+    /// of it must stay free, and no request may be waiting. Dropping the reservation repays the loan, which
+    /// the borrower must do within a bounded time.
+    pub fn try_lend(&self, bytes: u64) -> Option<Reservation> {
+        let is_idle = !self.has_waiters() && self.fits(self.used(), bytes.saturating_add(self.limit() / 2));
+        (is_idle && bytes <= self.allowance()).then(|| self.charge(bytes))
+    }
+
+    /// Reserves `bytes` without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be too
+    /// small, and otherwise with [`Error::Full`].
     pub fn try_reserve(&self, bytes: u64) -> Result<Reservation> {
         let mut reservation = self.empty();
         reservation.grow(bytes)?;
@@ -126,31 +193,56 @@ impl Pool {
         others.saturating_sub(large).saturating_add(claim) < self.0.side_room
     }
 
+    /// Replaces a reservation's `old` size with `new`.
+    #[inline]
+    fn count(&self, old: u64, new: u64) {
+        let pool = &*self.0;
+        pool.used.set(pool.used.get() - old + new);
+        pool.peak.set(pool.peak.get().max(pool.used.get()));
+        let ordinary_max = pool.limit - pool.side_room;
+        if old.max(new) > ordinary_max {
+            let if_large = |size: u64| if size > ordinary_max { size } else { 0 };
+            pool.large.set(pool.large.get() - if_large(old) + if_large(new));
+        }
+        if new < old && self.has_waiters() {
+            self.wake_waiters();
+        }
+    }
+
+    /// Returns the error for a reservation that cannot grow to `requested` bytes.
+    #[cold]
+    fn refusal(&self, requested: u64) -> Error {
+        let (pool, limit) = (self.0.name, self.allowance());
+        match requested > limit {
+            true => Error::TooLarge { pool, requested, limit },
+            false => Error::Full { pool, requested, limit },
+        }
+    }
+
+    #[inline]
     fn has_waiters(&self) -> bool {
-        !self.0.waiting.borrow().is_empty() || !self.0.growing.borrow().is_empty()
+        !self.0.starting.borrow().is_empty() || !self.0.growing.borrow().is_empty()
     }
 
     /// Returns whether the waiters that hold memory would block each other even if all other memory was free.
     fn is_deadlocked(&self) -> bool {
         let growing = self.0.growing.borrow();
-        let held: u64 = growing.values().map(|growth| growth.held).sum();
-        !growing.values().any(|growth| growth.held > 0 && self.fits(held - growth.held, growth.claim))
+        let held: u64 = growing.iter().map(|(_, need)| need.held).sum();
+        !growing.iter().any(|(_, need)| need.held > 0 && self.fits(held - need.held, need.claim))
     }
 
     #[cold]
     fn wake_waiters(&self) {
         let growing = self.0.growing.borrow();
-        for growth in growing.values().filter(|growth| self.fits(self.used() - growth.held, growth.claim)) {
-            growth.waker.wake_by_ref();
+        for (ticket, _) in growing.iter().filter(|(_, need)| self.fits(self.used() - need.held, need.claim)) {
+            growing.wake(ticket);
         }
-        if let Some(oldest) = growing.values().find(|growth| growth.held > 0)
+        if let Some((oldest, _)) = growing.iter().find(|(_, need)| need.held > 0)
             && self.is_deadlocked()
         {
-            oldest.waker.wake_by_ref();
+            growing.wake(oldest);
         }
-        if let Some((_, waker)) = self.0.waiting.borrow().front() {
-            waker.wake_by_ref();
-        }
+        self.0.starting.borrow().wake_first();
     }
 
     /// Completes when a waiter should give up.
@@ -169,34 +261,47 @@ impl Pool {
     }
 }
 
+impl Account for Pool {
+    type Error = Error;
+
+    fn grow(&self, held: u64, more: u64) -> Result<()> {
+        let total = held.saturating_add(more);
+        if total > self.allowance() || !self.fits(self.used() - held, total) {
+            self.0.rejections.update(|count| count + 1);
+            return Err(self.refusal(total));
+        }
+        self.count(held, total);
+        Ok(())
+    }
+
+    #[inline]
+    fn shrink(&self, held: u64, less: u64) {
+        self.count(held, held - less);
+    }
+}
+
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} of {} bytes", self.0.name, self.used(), self.limit())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
     Fifo,
     FirstFit,
 }
 
-/// A position in the wait queue, released when the waiting future completes or is dropped.
-struct QueuePosition<'a> {
+/// A place in one of a pool's queues, given up when the waiting future completes or is dropped.
+struct Waiter<'a> {
     pool: &'a Pool,
-    number: u64,
+    queue: &'a RefCell<WaitQueue<Need>>,
+    ticket: Ticket,
 }
 
-impl QueuePosition<'_> {
-    /// Joins the FIFO queue, and returns whether no waiter is ahead.
-    fn poll_turn(&self, waker: &Waker) -> bool {
-        let mut waiting = self.pool.0.waiting.borrow_mut();
-        match waiting.iter_mut().find(|(number, _)| *number == self.number) {
-            Some((_, registered)) => registered.clone_from(waker),
-            None => waiting.push_back((self.number, waker.clone())),
-        }
-        waiting[0].0 == self.number && self.pool.0.growing.borrow().is_empty()
-    }
-}
-
-impl Drop for QueuePosition<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.pool.0.waiting.borrow_mut().retain(|(number, _)| *number != self.number);
-        self.pool.0.growing.borrow_mut().remove(&self.number);
+        self.queue.borrow_mut().leave(self.ticket);
         match self.pool.has_waiters() {
             true => self.pool.wake_waiters(),
             false => self.pool.0.is_stalled.set(false),
@@ -204,42 +309,14 @@ impl Drop for QueuePosition<'_> {
     }
 }
 
-/// Bytes reserved from a pool, released on drop.
-pub struct Reservation {
-    pool: Pool,
-    bytes: u64,
-}
-
-impl Reservation {
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    pub fn pool(&self) -> &Pool {
-        &self.pool
-    }
-
+impl Reservation<Pool> {
     /// Returns the maximum size of this reservation.
     pub fn limit(&self) -> u64 {
-        self.pool.allowance()
-    }
-
-    /// Reserves `bytes` more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be
-    /// too small, and with [`Error::PoolFull`] if a later attempt may succeed.
-    pub fn grow(&mut self, bytes: u64) -> Result<()> {
-        let total = self.bytes.saturating_add(bytes);
-        if total > self.limit() {
-            return Err(Error::TooLarge { bytes_max: self.limit() });
-        }
-        if !self.pool.fits(self.others(), total) {
-            return Err(Error::PoolFull { requested: total, limit: self.limit() });
-        }
-        self.set(total);
-        Ok(())
+        self.account.allowance()
     }
 
     /// Grows to at least `total` bytes, waiting until `claim` bytes would fit. Fails with [`Error::TooLarge`]
-    /// if `total` exceeds the allowance, and with [`Error::PoolFull`] after a timeout or to end a deadlock.
+    /// if `total` exceeds the allowance, and with [`Error::Full`] after a timeout or to end a deadlock.
     pub async fn grow_to(&mut self, total: u64, claim: u64) -> Result<()> {
         if self.try_grow_to(total, claim) {
             return Ok(());
@@ -252,8 +329,9 @@ impl Reservation {
     /// Like [`grow_to`](Self::grow_to), but returns `false` instead of waiting or failing.
     pub fn try_grow_to(&mut self, total: u64, claim: u64) -> bool {
         let claim = claim.max(total);
-        let may_start = self.order(claim) == Order::FirstFit || !self.pool.has_waiters();
-        if total > self.bytes && total <= self.limit() && may_start && self.pool.fits(self.others(), claim) {
+        let may_start = self.order(claim) == Order::FirstFit || !self.account.has_waiters();
+        if total > self.bytes && total <= self.limit() && may_start && self.account.fits(self.others(), claim)
+        {
             self.set(total);
         }
         total <= self.bytes
@@ -262,20 +340,11 @@ impl Reservation {
     /// Sets the size regardless of any limit, to release memory or to count what is already allocated.
     #[inline]
     pub fn set(&mut self, bytes: u64) {
-        let pool = &*self.pool.0;
-        pool.used.set(self.others() + bytes);
-        let ordinary_max = pool.limit - pool.side_room;
-        if bytes.max(self.bytes) > ordinary_max {
-            let if_large = |size: u64| if size > ordinary_max { size } else { 0 };
-            pool.large.set(pool.large.get() - if_large(self.bytes) + if_large(bytes));
-        }
-        if bytes < std::mem::replace(&mut self.bytes, bytes) && self.pool.has_waiters() {
-            self.pool.wake_waiters();
-        }
+        self.account.count(std::mem::replace(&mut self.bytes, bytes), bytes);
     }
 
     fn others(&self) -> u64 {
-        self.pool.used() - self.bytes
+        self.account.used() - self.bytes
     }
 
     fn order(&self, claim: u64) -> Order {
@@ -283,20 +352,20 @@ impl Reservation {
     }
 
     async fn wait(&mut self, total: u64, claim: u64, order: Order) -> Result<()> {
-        let (pool, held, limit) = (self.pool.clone(), self.bytes, self.limit());
+        let (pool, held, limit) = (self.account.clone(), self.bytes, self.limit());
         if total > limit {
-            return Err(Error::TooLarge { bytes_max: limit });
+            return Err(pool.refusal(total));
         }
-        let number = pool.0.next_ticket.replace(pool.0.next_ticket.get() + 1);
-        let position = QueuePosition { pool: &pool, number };
+        let queue = if order == Order::Fifo { &pool.0.starting } else { &pool.0.growing };
+        let ticket = queue.borrow_mut().join(Need { held, claim });
+        let _waiter = Waiter { pool: &pool, queue, ticket };
         let granted = poll_fn(|cx| {
-            let is_next = order == Order::FirstFit || position.poll_turn(cx.waker());
+            let is_next = order == Order::FirstFit
+                || queue.borrow().is_first(ticket) && pool.0.growing.borrow().is_empty();
             if is_next && pool.fits(self.others(), claim) {
                 return Poll::Ready(true);
             }
-            if order == Order::FirstFit {
-                pool.0.growing.borrow_mut().insert(number, Growth { held, claim, waker: cx.waker().clone() });
-            }
+            queue.borrow_mut().register(ticket, cx.waker());
             if held > 0 && pool.is_deadlocked() {
                 // Go on without the claim, up to the size that the pool has with its largest request.
                 return Poll::Ready(self.others() + total <= pool.limit().max(limit + pool.0.slack));
@@ -308,17 +377,11 @@ impl Reservation {
             false
         };
         if !futures_lite::future::or(granted, timed_out).await {
-            return Err(Error::PoolFull { requested: total, limit });
+            return Err(pool.refusal(total));
         }
         pool.0.served.set(pool.0.served.get() + 1);
         self.set(total);
         Ok(())
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.set(0);
     }
 }
 
@@ -329,11 +392,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn full_pool_rejects_until_bytes_are_released() {
+        let pool = Pool::new("pool", 100);
+        let first = pool.try_reserve(60).unwrap();
+        assert_eq!(pool.try_reserve(41).err(), Some(Error::Full { pool: "pool", requested: 41, limit: 100 }));
+        let mut second = pool.charge(50);
+        assert!(pool.free() == 0 && pool.try_reserve(1).is_err());
+        second.set(10);
+        assert_eq!(pool.free(), 30);
+        drop((first, second));
+        assert_eq!((pool.used(), pool.peak(), pool.rejections()), (0, 110, 2));
+    }
+
+    #[test]
+    fn pool_lends_only_while_half_stays_free_and_nobody_waits() {
+        let pool = Pool::new("pool", 100);
+        let _own = pool.charge(20);
+        assert!(pool.try_lend(31).is_none());
+        let loan = pool.try_lend(30).unwrap();
+        let mut waiting = Box::pin(pool.reserve(60));
+        assert!(block_on(poll_once(&mut waiting)).is_none());
+        drop(loan);
+        assert!(pool.try_lend(1).is_none(), "a loan overtook a waiter");
+        assert!(block_on(waiting).is_ok());
+    }
+
+    #[test]
     fn waiters_are_served_in_fifo_order() {
         block_on(async {
-            let pool = Pool::new(100);
+            let pool = Pool::new("pool", 100);
             let held = pool.try_reserve(80).unwrap();
-            assert!(matches!(pool.try_reserve(21), Err(Error::PoolFull { .. })));
+            assert!(matches!(pool.try_reserve(21), Err(Error::Full { .. })));
             assert!(matches!(pool.try_reserve(101), Err(Error::TooLarge { .. })));
             let mut first = Box::pin(pool.reserve(50));
             let mut second = Box::pin(pool.reserve(10));
@@ -351,7 +440,7 @@ mod tests {
 
     #[test]
     fn reservation_grows_only_while_its_claim_fits() {
-        let pool = Pool::new(100);
+        let pool = Pool::new("pool", 100);
         let (mut first, mut second) = (pool.empty(), pool.empty());
         assert!(first.try_grow_to(10, 80) && second.try_grow_to(30, 80));
         let mut growing = Box::pin(first.grow_to(30, 80));
@@ -363,11 +452,11 @@ mod tests {
 
     #[test]
     fn deadlock_fails_one_waiter() {
-        let pool = Pool::new(100);
+        let pool = Pool::new("pool", 100);
         let (mut first, mut second) = (pool.try_reserve(50).unwrap(), pool.try_reserve(50).unwrap());
         let mut growing = Box::pin(first.grow_to(60, 60));
         assert!(block_on(poll_once(&mut growing)).is_none());
-        assert!(matches!(block_on(second.grow_to(60, 60)), Err(Error::PoolFull { .. })));
+        assert!(matches!(block_on(second.grow_to(60, 60)), Err(Error::Full { .. })));
         drop(second);
         assert!(block_on(growing).is_ok());
     }
@@ -375,7 +464,7 @@ mod tests {
     #[test]
     fn cancelled_waiter_does_not_block_others() {
         block_on(async {
-            let pool = Pool::new(10);
+            let pool = Pool::new("pool", 10);
             let held = pool.try_reserve(5).unwrap();
             let mut big = Box::pin(pool.reserve(10));
             assert!(poll_once(&mut big).await.is_none());

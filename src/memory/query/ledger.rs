@@ -1,6 +1,8 @@
 //! Decides which queries get memory, and in which order.
 
-use std::collections::BTreeMap;
+use std::task::Waker;
+
+use crate::queue::{Ticket, WaitQueue};
 
 /// The kind of a holding. Each class has its own queue, so that short queries pass large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,18 +38,14 @@ pub enum Urgency {
     Essential,
 }
 
-/// A place in a queue: the arrival time of the request, and a unique number.
-pub(super) type Position = (u64, u64);
-
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     size: u64,
     held: [u64; 3],
-    /// The bytes that each waiter asks for. Dropping the sender wakes it.
-    queues: [BTreeMap<Position, (u64, flume::Sender<()>)>; 3],
+    /// The bytes that each waiter asks for.
+    queues: [WaitQueue<u64>; 3],
     /// How many waiters have been admitted from each queue.
     admitted: [u64; 3],
-    next_number: u64,
 }
 
 impl Ledger {
@@ -68,7 +66,7 @@ impl Ledger {
     }
 
     pub(super) fn waiting_total(&self) -> usize {
-        self.queues.iter().map(BTreeMap::len).sum()
+        self.queues.iter().map(WaitQueue::len).sum()
     }
 
     /// Replaces `old` with `new` if there is room, and no waiter comes first.
@@ -121,30 +119,38 @@ impl Ledger {
 
     fn admit_waiters(&mut self) {
         for class in [Class::Large, Class::Small, Class::Initial] {
-            while let Some((_, &(bytes, _))) = self.queues[class as usize].first_key_value()
+            while let Some((ticket, bytes)) = self.first_waiter(class)
                 && self.fits(Holding::NONE, Holding { class, bytes }, Urgency::Restartable)
             {
                 self.held[class as usize] += bytes;
-                self.queues[class as usize].pop_first();
+                self.queues[class as usize].wake(ticket);
+                self.queues[class as usize].leave(ticket);
                 self.admitted[class as usize] += 1;
             }
         }
     }
 
-    /// Adds a waiter. The returned channel closes once `wanted` is set aside for it.
-    pub(super) fn enqueue(&mut self, wanted: Holding, arrived_ns: u64) -> (Position, flume::Receiver<()>) {
-        self.next_number += 1;
-        let (position, (sender, receiver)) = ((arrived_ns, self.next_number), flume::bounded(0));
-        self.queues[wanted.class as usize].insert(position, (wanted.bytes, sender));
+    fn first_waiter(&self, class: Class) -> Option<(Ticket, u64)> {
+        self.queues[class as usize].iter().next().map(|(ticket, bytes)| (ticket, *bytes))
+    }
+
+    /// Adds a waiter. It leaves the queue once `wanted` is set aside for it.
+    pub(super) fn enqueue(&mut self, wanted: Holding, arrived_ns: u64) -> Ticket {
+        let ticket = self.queues[wanted.class as usize].join_at(arrived_ns, wanted.bytes);
         self.admit_waiters();
-        (position, receiver)
+        ticket
+    }
+
+    /// Returns whether a waiter has been admitted. If not, `waker` is woken when it is.
+    pub(super) fn is_admitted(&mut self, wanted: Holding, ticket: Ticket, waker: &Waker) -> bool {
+        !self.queues[wanted.class as usize].register(ticket, waker)
     }
 
     /// Removes a waiter, or releases its memory if it has been admitted.
-    pub(super) fn withdraw(&mut self, wanted: Holding, position: Position) {
-        match self.queues[wanted.class as usize].remove(&position) {
-            Some(_) => self.admit_waiters(),
-            None => self.replace(wanted, Holding::NONE),
+    pub(super) fn withdraw(&mut self, wanted: Holding, ticket: Ticket) {
+        match self.queues[wanted.class as usize].leave(ticket) {
+            true => self.admit_waiters(),
+            false => self.replace(wanted, Holding::NONE),
         }
     }
 }

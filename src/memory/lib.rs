@@ -1,0 +1,25 @@
+//! Memory accounting. Whatever holds memory owns a [`Reservation`], which releases it when dropped.
+//!
+//! A reservation counts in an [`Account`], which decides whether it may grow:
+//!
+//! | Account | Limits | When it is full |
+//! |---|---|---|
+//! | [`Pool`] | One use of memory on one core, such as the cache or request bodies | Fails, or waits |
+//! | [`QueryAccount`] | One query, on all cores, within the node's [`QueryPool`] | Fails; only admission waits |
+//!
+//! Other crates add accounts that apply a rule of their own. All waiters stand in a [`WaitQueue`], and
+//! [`Pool::try_lend`] is the only way for one pool to use the room of another.
+//!
+//! This crate only counts. It must not know what the memory holds, and has no clock or runtime.
+
+mod error;
+mod pool;
+mod query;
+mod queue;
+mod reservation;
+
+pub use error::{Error, Result};
+pub use pool::{Pool, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
+pub use query::{Grant, QueryAccount, QueryPool, ReservedBytes, Urgency};
+pub use queue::{Ticket, WaitQueue};
+pub use reservation::{Account, Reservation};

@@ -1,0 +1,55 @@
+//! What the write path needs from the rest of the node.
+
+use std::sync::Arc;
+
+use tidemark_engine::data::Version;
+use tidemark_engine::store::WriteOutcome;
+use tidemark_meta::{ClusterMeta, MetaError};
+
+use super::{Consistency, RoutedBatch, WriteError, WriteRequest};
+use crate::cluster::placement::width::NewGroup;
+use crate::cores::Now;
+use crate::cores::destination::Destination;
+
+/// The node services that the write path depends on.
+pub trait Backend {
+    /// Returns this core's view of the cluster metadata.
+    fn metadata(&self) -> Arc<ClusterMeta>;
+
+    /// Returns bounds for the current time, given a reading of the system clock.
+    fn now_at(&self, wall_ns: i64) -> Now {
+        Now::exactly(wall_ns)
+    }
+
+    /// Fails with a retryable error if this node must not coordinate a write at the given level now.
+    async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
+        Ok(())
+    }
+
+    /// Returns whether the request's names may have been resolved without the metadata lease.
+    fn may_be_misdirected(&self, _: &WriteRequest<'_>) -> bool {
+        false
+    }
+
+    /// Records where such a request has written, so that its names are checked later.
+    async fn record_unconfirmed(&self, _: Vec<Destination>) -> Result<(), WriteError> {
+        Ok(())
+    }
+
+    /// Creates a shard group. On success, [`metadata`](Self::metadata) includes it.
+    async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError>;
+
+    /// Advances this core's clock and returns the version for a new write.
+    fn next_write_version(&self) -> Version;
+
+    /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
+    /// batch is durable on as many replicas as `consistency` requires.
+    async fn write(
+        &self,
+        batches: Vec<RoutedBatch>,
+        consistency: Consistency,
+    ) -> Vec<Result<WriteOutcome, WriteError>>;
+
+    /// Lets other tasks run.
+    async fn yield_now(&self);
+}

@@ -1,0 +1,82 @@
+//! Shows the points of a finished write to late-write tracking and to subscriptions.
+
+use std::cell::Cell;
+
+use tidemark_line_protocol::{Sink, Step};
+
+use super::backend::Backend;
+use super::buffers::{BufferPool, WriteBuffers};
+use super::forward_path::ForwardPath;
+use super::router::Router;
+use super::subscription_tap::{LineCollector, Lines};
+use super::workspace::{Body, Input};
+use super::{LateTracker, SubscriberQueues, WriteRequest};
+
+pub(super) struct Observers<'a, B> {
+    pub backend: &'a B,
+    pub buffers: &'a BufferPool,
+    pub late_tracker: &'a LateTracker,
+    pub taps: &'a SubscriberQueues,
+}
+
+impl<B: Backend> Observers<'_, B> {
+    /// Parses the body again if an observer needs its points. `router` has routed them.
+    pub(super) async fn notify(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        path: ForwardPath,
+        router: &Router,
+    ) {
+        if self.late_tracker.is_empty() && self.taps.is_empty() {
+            return;
+        }
+        let Some(earliest) = router.earliest_timestamp() else { return };
+        let Some(policy) = request.destination_id.and_then(|id| id.retention_policy) else { return };
+        // Check for late points even if the write failed, because it may have stored some of them.
+        let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
+        let is_subscribed = router.may_be_stored && self.taps.has_tap_for(policy);
+        if is_late {
+            let recorder = || self.late_tracker.recorder(policy, request.now);
+            Box::pin(self.reparse(request, body, recorder, |_| 0)).await;
+        }
+        if is_subscribed {
+            let published = Cell::new(0);
+            let publish = |lines: Lines| {
+                let earlier_bytes = self.buffers.bodies.allowance().min(published.get());
+                published.set(published.get() + lines.bytes.len() as u64);
+                self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
+            };
+            let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
+            Box::pin(self.reparse(request, body, collector, LineCollector::allocated_bytes)).await;
+        }
+    }
+
+    /// Passes the points of `body` to a sink, which is replaced whenever memory is short.
+    async fn reparse<S: Sink>(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        new_sink: impl Fn() -> S,
+        sink_bytes: impl Fn(&S) -> usize,
+    ) {
+        let WriteBuffers { scratch, mut router, mut memory } = self.buffers.take();
+        let (mut input, mut sink) = (Input::new(body, request, scratch), new_sink());
+        loop {
+            let step = input.step(&mut sink);
+            let bytes = input.allocated_bytes() + router.allocated_bytes() + sink_bytes(&sink);
+            if !self.buffers.charge(&mut memory, bytes) {
+                input.release_memory();
+                router.release_memory();
+                sink = new_sink();
+                memory.set(input.allocated_bytes() as u64);
+            }
+            if step != Step::More {
+                break;
+            }
+            self.backend.yield_now().await;
+        }
+        drop((sink, memory));
+        self.buffers.put(input.take_scratch(), router);
+    }
+}
