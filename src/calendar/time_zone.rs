@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs the system's zone files; scripts/test runs it if they exist"]
+    #[ignore = "needs the system's zone files; scripts/test --all runs it if they exist"]
     fn system_zone_files_match_the_built_in_rules() {
         // Times before 2000 are skipped because systems differ in how much history they include. Another
         // version may predict other rules, so it is compared only until 2018.

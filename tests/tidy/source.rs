@@ -2,19 +2,40 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 pub fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Returns the relative paths of all files that Git tracks or would track.
+/// Returns the relative paths of all files that Git tracks or would track. It works in a source archive too,
+/// and so reads `.gitignore` itself, whose patterns must be `name`, `/directory/` or `*suffix`.
 pub fn paths() -> Vec<String> {
-    let arguments = ["ls-files", "--cached", "--others", "--exclude-standard"];
-    let output = Command::new("git").args(arguments).current_dir(root()).output().expect("failed to run git");
-    assert!(output.status.success(), "git ls-files: {}", String::from_utf8_lossy(&output.stderr));
-    let list = String::from_utf8_lossy(&output.stdout);
-    list.lines().filter(|path| root().join(path).is_file()).map(str::to_owned).collect()
+    let is_ignored = |path: &str, name: &str| {
+        include_str!("../../.gitignore").lines().chain([".git"]).any(|pattern| match pattern.split_at(1) {
+            ("/", directory) => directory.trim_end_matches('/') == path,
+            ("*", suffix) => name.ends_with(suffix),
+            _ => pattern == name,
+        })
+    };
+    let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(root().join(&directory)).expect("failed to list a directory") {
+            let entry = entry.expect("failed to list a directory");
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = format!("{directory}{name}");
+            // Tools such as Cargo and mypy mark their caches, wherever they are.
+            if is_ignored(&path, &name) || entry.path().join("CACHEDIR.TAG").exists() {
+                continue;
+            }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                directories.push(path + "/");
+            } else if entry.path().is_file() {
+                files.push(path);
+            }
+        }
+    }
+    files.sort();
+    files
 }
 
 /// Returns the path and content of each selected text file.

@@ -189,7 +189,7 @@ fn arbitrary_strings_round_trip() {
     assert_eq!(count, written.len());
 }
 
-/// `scripts/test` also runs this test with the crate built alone, because other crates of the workspace
+/// `scripts/test --all` also runs this test with the crate built alone, because other crates of the workspace
 /// enable features of `serde_json` that change how it parses numbers.
 #[test]
 fn numbers_round_trip_exactly() {
