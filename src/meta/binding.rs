@@ -7,10 +7,7 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 use tidemark_engine::data::{DatabaseId, RetentionPolicyId};
 
-use crate::{ClusterMeta, Command, ContainerName, DropTarget, MetaError};
-
-/// The feature level of [`Command::Bound`].
-const BINDING_LEVEL: u32 = 5;
+use crate::{ClusterMeta, Command, ContainerName, DropTarget, Feature, MetaError};
 
 /// The number of [`Command::Bound`].
 const BOUND_NUMBER: u8 = 86;
@@ -55,6 +52,10 @@ fn exists(meta: &ClusterMeta, id: u64) -> bool {
 }
 
 impl BoundCommand {
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.0.feature_level()
+    }
+
     /// Returns the command to apply. Fails if an object has a new name, or a name has a new object.
     ///
     /// A drop whose name has a new object is skipped instead. The name was free at some time during the
@@ -94,7 +95,7 @@ impl Command {
                 }
             }
         }
-        if names.is_empty() || meta.feature_level < BINDING_LEVEL {
+        if names.is_empty() || !meta.supports(Feature::BoundCommands) {
             return self;
         }
         Self::Bound { names, command: BoundCommand(Box::new(self)) }
@@ -131,7 +132,7 @@ mod tests {
     use crate::codec::{decode_command, encode_command};
 
     fn bound_drop(meta: &mut ClusterMeta) -> Command {
-        meta.feature_level = BINDING_LEVEL;
+        meta.feature_level = Feature::BoundCommands.level();
         let target = DropTarget::Database { name: "db".to_owned() };
         Command::Drop { version: (7, 1), target }.bind(meta, Vec::new())
     }

@@ -30,9 +30,6 @@ pub struct CatchUp {
 }
 
 impl CatchUp {
-    /// The feature level from which it can be recorded.
-    pub const LEVEL: u32 = 5;
-
     /// Returns whether all missed windows are computed.
     pub fn is_done(&self) -> bool {
         self.request.is_none() && !self.is_held && self.missed.is_empty()

@@ -10,9 +10,10 @@ use tidemark_model::TimeRange;
 use super::binding::{Binding, BoundCommand};
 use super::catch_up::CatchUp;
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
-    RepositoryPlace, Rewind, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
+    ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, Removal, RepositoryPlace, Rewind, ShardInfo,
+    ShardOwner, SubscriptionMode,
 };
+use super::feature::{FEATURE_LEVEL, Feature};
 use super::loss::{LossCause, LostShard};
 use super::rename::{ContainerName, RenamePlan};
 use super::restored_query::RestoredQuery;
@@ -424,15 +425,27 @@ impl Command {
     /// Returns the feature level that the cluster must have before this command is logged. It follows from
     /// the command's number, so that a new command cannot reach a released node.
     pub(crate) fn feature_level(&self) -> u32 {
-        if let Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } = self {
-            return DeleteTarget::PATTERN_LEVEL;
-        }
-        match self.number() {
+        let of_number = match self.number() {
             ..=64 => 0,
-            65..=73 => OPERATIONS_LEVEL,
-            74..=79 => SCHEMA_CHANGES_LEVEL,
-            80.. => FEATURE_LEVEL,
-        }
+            65..=73 => Feature::Operations.level(),
+            74..=79 => Feature::SchemaChanges.level(),
+            80 | 81 => Feature::Rewinds.level(),
+            82 => Feature::RepositoryPlaces.level(),
+            83 => Feature::CatchUps.level(),
+            84 => Feature::RevokeCommand.level(),
+            85 => Feature::MisdirectedWriteReports.level(),
+            86 => Feature::BoundCommands.level(),
+            // The safe default for a command that has no line above yet.
+            87.. => FEATURE_LEVEL,
+        };
+        let of_arguments = match self {
+            Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
+                Feature::DeletePatterns.level()
+            }
+            Self::Bound { command, .. } => command.feature_level(),
+            _ => 0,
+        };
+        of_number.max(of_arguments)
     }
 }
 
@@ -521,4 +534,46 @@ pub struct Outcome {
     pub id: u64,
     /// Shards that were dropped. Their owners delete the files.
     pub dropped_shards: Vec<(ShardGroupId, ShardId)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::data::TagFilter;
+    use tidemark_engine::data::binary::{Malformed, decode_prefix};
+
+    use super::*;
+
+    /// Decodes `numbers`, followed by arguments that are all zero or empty.
+    fn decode(numbers: &[u8]) -> Result<Command, Malformed> {
+        decode_prefix(&[numbers, &[0; 64]].concat())
+    }
+
+    /// The levels are literals, because a released command must work throughout every later upgrade.
+    #[test]
+    fn every_command_keeps_its_level_and_needs_it_when_bound() {
+        for number in 0..=u8::MAX {
+            let level: u32 = match number {
+                1..=35 | 40..=48 | 60..=64 => 0,
+                65..=73 => 2,
+                74..=79 => 4,
+                80..=85 => 5,
+                86 => continue,
+                _ => {
+                    assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
+                    continue;
+                }
+            };
+            let level_of = |numbers: &[u8]| decode(numbers).map(|command| command.feature_level());
+            assert_eq!(level_of(&[number]), Ok(level), "command {number}");
+            assert_eq!(level_of(&[86, 0, number]), Ok(level.max(5)), "bound command {number}");
+        }
+    }
+
+    #[test]
+    fn delete_with_a_pattern_needs_level_5() {
+        let mut command = decode(&[78]).expect("failed to decode the command");
+        let Command::StartNamedDelete { target, .. } = &mut command else { panic!("not a delete") };
+        target.pattern = Some(TagFilter::Constant(true));
+        assert_eq!(command.feature_level(), 5);
+    }
 }

@@ -9,22 +9,13 @@ use tidemark_engine::data::{
 use tidemark_model::TimeRange;
 
 use crate::catch_up::CatchUp;
+use crate::feature::Feature;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
 use crate::write_limits::WriteLimits;
-
-/// The highest feature level that this release supports. Release 7031218 has level 0, and b23b4cde has 4.
-pub const FEATURE_LEVEL: u32 = 5;
-
-/// The feature level of zones, decommissioning and rebalancing by size. It cannot be merged into level 4,
-/// because `cluster recover` raises level 0 to it, so released logs have commands that ran at this level.
-pub const OPERATIONS_LEVEL: u32 = 2;
-
-/// The level of renames, write limits, `DROP FIELD`, deletes in one policy, schema leases and extended scans.
-pub const SCHEMA_CHANGES_LEVEL: u32 = 4;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -46,7 +37,7 @@ pub struct ClusterMeta {
     pub last_shard_id: u64,
     /// The Raft identity of each node.
     pub members: Vec<MemberInfo>,
-    /// The feature level that all members support. It never decreases.
+    /// The feature level that all members support. It never decreases. See [`Self::supports`].
     pub feature_level: u32,
     /// Reports of possible data loss that no administrator has acknowledged.
     pub losses: Arc<Losses>,
@@ -178,11 +169,6 @@ pub struct Rewind {
     pub released: Vec<TimeRange>,
 }
 
-impl Rewind {
-    /// The feature level from which it can be recorded.
-    pub const LEVEL: u32 = 5;
-}
-
 impl ContinuousQueryRun {
     /// Converts the run for a format without [`Rewind`]. Its reader sees the clock go back again.
     pub fn undo_rewind(&mut self) {
@@ -299,7 +285,7 @@ pub struct DeleteTarget {
     pub drops_measurements: bool,
     /// A filter on the measurement name, which selects the rows instead of `measurements`. Those are then the
     /// matches that the coordinator knew, and limit the effects on field types and continuous queries. Needs
-    /// [`Self::PATTERN_LEVEL`], and excludes `drops_measurements` and `fields`.
+    /// [`Feature::DeletePatterns`], and excludes `drops_measurements` and `fields`.
     pub pattern: Option<TagFilter>,
     /// If set, only these fields and their types are dropped, from all series and times of the measurements.
     pub fields: Option<FieldSet>,
@@ -309,8 +295,6 @@ impl DeleteTarget {
     /// The `series` filter of a delete that removes no rows. Such a delete only clears field types, so that
     /// the fields can be written with different types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
-
-    pub const PATTERN_LEVEL: u32 = 5;
 
     /// Moves the pattern into the series filter. The result removes the same rows, at every feature level.
     pub fn inline_pattern(&mut self) {
@@ -482,7 +466,7 @@ impl ClusterMeta {
 
     /// Returns whether `delete` counts for [`Self::last_type_reset`].
     pub fn tracks_type_reset(&self, delete: &PendingDelete) -> bool {
-        self.feature_level >= SCHEMA_CHANGES_LEVEL && self.nodes.len() > 1 && delete.target.frees_types(self)
+        self.supports(Feature::SchemaChanges) && self.nodes.len() > 1 && delete.target.frees_types(self)
     }
 
     pub fn has_unconfirmed_types(&self, node: NodeId, group: ShardGroupId) -> bool {
@@ -501,6 +485,12 @@ impl ClusterMeta {
 
     pub fn member(&self, id: NodeId) -> Option<&MemberInfo> {
         self.members.iter().find(|info| info.node == id)
+    }
+
+    /// Returns whether the cluster's feature level has reached that of `feature`.
+    #[inline]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.feature_level >= feature.level()
     }
 
     /// Returns the highest feature level that every node supports.

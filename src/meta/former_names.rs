@@ -9,9 +9,7 @@ use tidemark_engine::data::binary::encode;
 use tidemark_model::series_key;
 
 use crate::data::{ClusterMeta, DatabaseInfo, FormerName};
-
-/// The feature level from which they are recorded.
-const LEVEL: u32 = 5;
+use crate::feature::Feature;
 
 /// Enough for 500 dropped databases during one partition, in about 16 KiB.
 const COUNT_MAX: usize = 1024;
@@ -45,7 +43,7 @@ impl ClusterMeta {
 
     /// Records the names that a command has taken from the policies of `before`.
     pub(crate) fn record_former_names(&mut self, before: &[Arc<DatabaseInfo>]) {
-        if self.feature_level < LEVEL || self.nodes.len() < 2 {
+        if !self.supports(Feature::FormerNames) || self.nodes.len() < 2 {
             return;
         }
         for (at, old) in before.iter().enumerate() {
@@ -87,7 +85,7 @@ mod tests {
 
     #[test]
     fn snapshot_lists_former_names_or_admits_that_it_cannot() {
-        let mut meta = ClusterMeta { feature_level: LEVEL, ..ClusterMeta::default() };
+        let mut meta = ClusterMeta { feature_level: Feature::FormerNames.level(), ..ClusterMeta::default() };
         run(&mut meta, Command::CreateDatabase { name: "db".into(), spec: None, autocreate: false });
         for (id, name) in [(NodeId(8), "a"), (NodeId(9), "b")] {
             let (http_address, tcp_address) = Default::default();

@@ -21,6 +21,7 @@ mod container_id;
 pub mod data;
 pub mod directory_kind;
 mod error;
+mod feature;
 mod former_names;
 mod groups;
 pub mod identity;
@@ -51,12 +52,12 @@ pub use command::{
 };
 pub use container_id::ContainerId;
 pub use data::{
-    ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
-    MemberInfo, NodeInfo, OPERATIONS_LEVEL, OwnerState, PendingDelete, Privilege, Removal, RepositoryPlace,
-    RetentionPolicyInfo, Rewind, SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner,
-    SubscriptionInfo, SubscriptionMode, UserInfo,
+    ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
+    OwnerState, PendingDelete, Privilege, Removal, RepositoryPlace, RetentionPolicyInfo, Rewind,
+    ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
+pub use feature::{FEATURE_LEVEL, Feature};
 pub use former_names::name_hash;
 pub use groups::ShardGroups;
 pub use loss::{LossCause, LossReport, Losses, LostShard};

@@ -54,9 +54,6 @@ pub enum LossCause {
 }
 
 impl LossCause {
-    /// The feature level at which all nodes can decode [`Self::WrongClock`].
-    pub const WRONG_CLOCK_LEVEL: u32 = 5;
-
     /// Returns the name that `SHOW LOSS` prints.
     pub fn name(self) -> &'static str {
         match self {

@@ -9,7 +9,7 @@ use futures_lite::future::{or, zip};
 use tidemark::write::Consistency;
 use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
-use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerChange, ShardInfo, ShardOwner};
+use tidemark_meta::{Command, Feature, OwnerChange, ShardInfo, ShardOwner};
 use tidemark_model::SeriesKey;
 
 use crate::cluster::{NODES, World};
@@ -43,7 +43,7 @@ impl Scenario {
         let first = this.node(0);
         let is_formed = || {
             first.voters_and_leader().0 == NODES
-                && first.cores().view().current().feature_level >= OPERATIONS_LEVEL
+                && first.cores().view().current().supports(Feature::Operations)
         };
         this.wait_until("the cluster has formed", RECOVERY_SECONDS, is_formed).await;
         this.propose(Command::PauseRebalancing { is_paused: true }).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use tidemark_engine::data::{NodeId, ShardId};
 
-use crate::{ClusterMeta, LossCause, LossReport, LostShard, MetaError, OPERATIONS_LEVEL, OwnerState};
+use crate::{ClusterMeta, Feature, LossCause, LossReport, LostShard, MetaError, OwnerState};
 
 /// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
 const LISTED_SHARDS_MAX: usize = 10_000;
@@ -29,7 +29,7 @@ pub(super) fn add(
     let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
     // Placement needs one such report for each node, even if the list is full.
     let is_required = cause == LossCause::LostDataDirectory
-        && meta.feature_level >= OPERATIONS_LEVEL
+        && meta.supports(Feature::Operations)
         && similar.clone().next().is_none();
     let mut seen: HashSet<ShardId> =
         similar.flat_map(|report| &report.shards).map(|shard| shard.id).collect();
@@ -91,7 +91,7 @@ pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<(),
         return Err(MetaError::LossNotFound(id));
     }
     // Released logs must replay as they ran, which at level 0 was without this check.
-    if meta.feature_level >= OPERATIONS_LEVEL
+    if meta.supports(Feature::Operations)
         && let Some(report) = being_repaired(meta).find(|report| id.is_none_or(|id| id == report.id))
     {
         return Err(MetaError::LossBeingRepaired { id: report.id, node: report.node });
@@ -143,7 +143,7 @@ mod tests {
     fn lost_data_directory_stays_listed_while_its_node_copies() {
         for earlier_reports in [0, 2_000] {
             let (mut meta, node) = (cluster(3), NodeId(1));
-            meta.feature_level = OPERATIONS_LEVEL;
+            meta.feature_level = Feature::Operations.level();
             let shards: Vec<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
             for other in 0..earlier_reports {
                 report(&mut meta, NodeId(other), LossCause::CorruptFile, &shards, 5);

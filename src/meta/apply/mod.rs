@@ -31,14 +31,13 @@ use self::access::{
 use super::command::{Command, DropTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
+use super::feature::Feature;
 use super::shard_group;
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
 pub const DEFAULT_REPLICAS_MAX: u32 = 3;
-/// From this feature level on, the name of a dropped default policy stays the default, as in InfluxDB.
-const KEPT_DEFAULT_LEVEL: u32 = 5;
 
 /// Applies one command.
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
@@ -442,7 +441,7 @@ fn alter_retention_policy(
 }
 
 fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Outcome {
-    let clears_default = meta.feature_level < KEPT_DEFAULT_LEVEL;
+    let clears_default = !meta.supports(Feature::KeptDefaultPolicy);
     let Ok(database) = database_mut(meta, database) else { return Outcome::default() };
     let Some(at) = database.retention_policies.iter().position(|policy| policy.name == name) else {
         return Outcome::default();

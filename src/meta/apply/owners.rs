@@ -14,6 +14,7 @@ use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_gr
 use crate::command::NewOwner;
 use crate::data::*;
 use crate::error::MetaError;
+use crate::feature::Feature;
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), MetaError> {
@@ -63,7 +64,7 @@ pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     let epoch = meta.index;
     // Even if the node was leaving, its WAL may have the only copy of some writes. Released logs must
     // replay as they ran, and at level 0 they removed such an owner.
-    let removes_leaving_owner = meta.feature_level < OPERATIONS_LEVEL;
+    let removes_leaving_owner = !meta.supports(Feature::Operations);
     let can_copy = |shard: &ShardInfo| shard.has_replica_on(node) && shard.has_copy_besides(node);
     for_each_live_group(meta, |group| {
         if !group.shards.iter().any(can_copy) {
@@ -298,7 +299,7 @@ pub(crate) mod tests {
             assert_eq!(owners(&meta), vec![expected.to_vec(); 2]);
         };
         check(0, &[(2, Serving)]);
-        check(OPERATIONS_LEVEL, &[(1, Joining), (2, Serving)]);
+        check(Feature::Operations.level(), &[(1, Joining), (2, Serving)]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use tidemark_engine::data::{NodeId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group};
 use super::{apply, losses};
-use crate::{ClusterMeta, Command, LossCause, MetaError, OPERATIONS_LEVEL, OwnerState, Recovery, ShardInfo};
+use crate::{ClusterMeta, Command, Feature, LossCause, MetaError, OwnerState, Recovery, ShardInfo};
 
 /// How many ids and indexes are skipped, because the lost majority may have allocated some that the survivor
 /// never saw. A kept node may have files and hints with them. The gaps cover months of heavy use.
@@ -30,7 +30,7 @@ pub(crate) fn recover(
 ) -> Result<ClusterMeta, MetaError> {
     let mut meta = former.clone();
     (meta.cluster_id, meta.index) = (cluster_id, last_entry.1 + SKIPPED_INDEXES);
-    meta.feature_level = meta.feature_level.max(OPERATIONS_LEVEL);
+    meta.feature_level = meta.feature_level.max(Feature::Operations.level());
     meta.last_id += SKIPPED_IDS;
     meta.last_shard_group_id += SKIPPED_IDS;
     meta.last_shard_id += SKIPPED_IDS;

@@ -12,7 +12,8 @@ use tidemark_model::TimeRange;
 
 use super::for_each_live_group;
 use crate::command::{Command, DropTarget};
-use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo, Rewind, ShardGroupInfo};
+use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo, ShardGroupInfo};
+use crate::feature::Feature;
 
 /// Limit on the removals per database. Beyond it, the two oldest are merged into one that covers both.
 const REMOVALS_MAX: usize = 64;
@@ -43,9 +44,9 @@ pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> 
     match command {
         Command::RecordRemovals { removals } => removals.clone(),
         _ if meta.nodes.len() > 1 => removed_by(meta, command),
-        // No release has logged this level, so every released entry keeps its effect.
+        // A raise to a lower level, as in older logs, or from this level on, records nothing.
         Command::RaiseFeatureLevel { level }
-            if meta.feature_level < Rewind::LEVEL && *level >= Rewind::LEVEL =>
+            if !meta.supports(Feature::Rewinds) && *level >= Feature::Rewinds.level() =>
         {
             unrecorded(meta)
         }
@@ -122,7 +123,7 @@ impl ClusterMeta {
     /// Returns the command that a standalone node must log before `command`, to record what that removes from
     /// the windows up to `now`.
     pub fn removal_record(&self, command: &Command, now: i64) -> Option<Command> {
-        if self.nodes.len() > 1 || self.feature_level < Rewind::LEVEL {
+        if self.nodes.len() > 1 || !self.supports(Feature::Rewinds) {
             return None;
         }
         let mut removals = removed_by(self, command);
@@ -316,8 +317,8 @@ mod tests {
             rewind,
             catch_up: None,
         });
-        run(&mut meta, Command::RaiseFeatureLevel { level: Rewind::LEVEL });
-        meta.feature_level = Rewind::LEVEL;
+        run(&mut meta, Command::RaiseFeatureLevel { level: Feature::Rewinds.level() });
+        meta.feature_level = Feature::Rewinds.level();
         assert_eq!([future, unread].map(|command| meta.removal_record(&command, 80)), [None, None]);
         let record = meta.removal_record(&past, 80).expect("the delete is not recorded");
         run(&mut meta, record);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId};
 
-use crate::{ClusterMeta, SCHEMA_CHANGES_LEVEL};
+use crate::{ClusterMeta, Feature};
 
 /// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
@@ -31,7 +31,7 @@ pub(super) fn record_applied(meta: &mut ClusterMeta, id: u64, nodes: &[NodeId]) 
 
 /// Makes a rolled-back node check its types in the groups where deletes may have freed some.
 pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
-    if meta.feature_level < SCHEMA_CHANGES_LEVEL || !meta.node(node).is_some_and(|info| info.is_data) {
+    if !meta.supports(Feature::SchemaChanges) || !meta.node(node).is_some_and(|info| info.is_data) {
         return;
     }
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);

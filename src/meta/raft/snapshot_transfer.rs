@@ -13,9 +13,6 @@ use tidemark_runtime::Runtime;
 
 use super::transport::{RaftRpc, RaftTransport};
 
-/// The feature level from which every node accepts pieces.
-pub(super) const PIECES_LEVEL: u32 = 5;
-
 /// Well below the smallest memory pool for requests, which has 8 MiB.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 

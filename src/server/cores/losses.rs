@@ -6,7 +6,7 @@
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
-use tidemark_meta::{Command, LossCause};
+use tidemark_meta::{Command, Feature, LossCause};
 use tidemark_runtime::Priority;
 
 use super::Cores;
@@ -66,9 +66,7 @@ async fn report<D: Disk>(cores: Cores, disk: D, cause: LossCause) {
             _ => meta.shards_on(node).map(|(_, shard, _)| shard.id).collect(),
         }
     };
-    while cause == LossCause::WrongClock
-        && cores.view().current().feature_level < LossCause::WRONG_CLOCK_LEVEL
-    {
+    while cause == LossCause::WrongClock && !cores.view().current().supports(Feature::WrongClockReports) {
         cores.runtime().housekeeping_tick().await;
     }
     loop {

@@ -14,7 +14,7 @@ use futures_lite::future::or;
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Command, LossCause, LostShard, MetaStore};
+use tidemark_meta::{Command, Feature, LossCause, LostShard, MetaStore};
 use tidemark_runtime::Priority;
 
 use super::Cores;
@@ -146,7 +146,7 @@ impl<D: Disk> Checker<D> {
         let (meta, runtime) = (self.cores.view().current(), self.cores.runtime());
         let mismatch = self.cores.clock().history().last_mismatch;
         let affected = Vec::from_iter(self.checked.iter().filter(|it| it.timestamp < mismatch));
-        if affected.is_empty() || meta.feature_level < LossCause::WRONG_CLOCK_LEVEL {
+        if affected.is_empty() || !meta.supports(Feature::WrongClockReports) {
             return affected.is_empty();
         }
         let written = meta.live_shards().filter(|(group, _)| affected.iter().any(|it| it.is_group(group)));

@@ -56,7 +56,7 @@ use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind, 
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardInfo};
+use tidemark_meta::{ClusterMeta, Feature, GroupIndex, RetentionPolicyInfo, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
@@ -85,12 +85,6 @@ const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
 /// After building a [`TagCoreIndex`], a core waits this multiple of the build time before it builds another.
 /// Any new series invalidates the index, so rebuilding could otherwise take most of the core's time.
 const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
-
-/// The feature level from which partial sums of integers have carries.
-const EXACT_SUMS_LEVEL: u32 = 5;
-
-/// Below this feature level, a node may size its buffers from the memory limit in a scan request.
-const NODE_POOL_LEVEL: u32 = 5;
 
 /// The error of a read that [needs current replicas](FanOut::for_statement).
 pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
@@ -356,7 +350,7 @@ impl FanOut {
         };
         let (account, mut request) =
             (self.cores.account(), ScanRequest { shards: Vec::new(), ..request.clone() });
-        if self.cores.view().current().feature_level < NODE_POOL_LEVEL {
+        if !self.cores.view().current().supports(Feature::NodeQueryPool) {
             request.budget_bytes = request.budget_bytes.min(account.scan_target());
         }
         let mut remote = pin!(self.peers.scan(remote, request, &account, is_long, selector, lacks_series));
@@ -401,11 +395,11 @@ impl DataSource for FanOut {
     }
 
     fn supports_extended_scans(&self) -> bool {
-        self.cores.view().current().feature_level >= SCHEMA_CHANGES_LEVEL
+        self.cores.view().current().supports(Feature::ExtendedScans)
     }
 
     fn has_exact_sums(&self) -> bool {
-        self.cores.view().current().feature_level >= EXACT_SUMS_LEVEL
+        self.cores.view().current().supports(Feature::ExactSums)
     }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {

@@ -8,7 +8,7 @@ use tidemark_engine::Error;
 use tidemark_engine::account::Charge;
 use tidemark_engine::data::{NodeId, TagFilter};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
-use tidemark_meta::SCHEMA_CHANGES_LEVEL;
+use tidemark_meta::Feature;
 use tidemark_model::TimeRange;
 use tidemark_runtime::Priority;
 use tidemark_runtime::query_pool::Urgency;
@@ -38,8 +38,7 @@ pub(super) struct LeasedShards<'a> {
 impl FanOut {
     /// Returns `None` unless the statement may use leases, and this core has one from `node`.
     pub(super) fn leased<'a>(&'a self, node: NodeId, shards: &'a [RemoteShard]) -> Option<LeasedShards<'a>> {
-        if !self.assumptions.may_use_leases()
-            || self.cores.view().current().feature_level < SCHEMA_CHANGES_LEVEL
+        if !self.assumptions.may_use_leases() || !self.cores.view().current().supports(Feature::SchemaLeases)
         {
             return None;
         }

@@ -10,7 +10,7 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    ClusterMeta, Command, ContainerName, DropTarget, MetaError, Outcome, OwnerState, RenamePlan,
+    ClusterMeta, Command, ContainerName, DropTarget, Feature, MetaError, Outcome, OwnerState, RenamePlan,
     RetentionPolicyChange, RetentionPolicySpec, ShardOwner, SubscriptionMode as MetaSubscriptionMode,
     WriteLimitsChange,
 };
@@ -23,9 +23,6 @@ use crate::cluster::admin::single_replica;
 
 /// How often a rename is planned if continuous queries keep changing.
 const RENAME_ATTEMPTS_MAX: usize = 3;
-
-/// The feature level from which every node can run maximum ages and casts in ORDER BY.
-const NEWER_SYNTAX_LEVEL: u32 = 5;
 
 /// Proposes a command whose names have their current meaning.
 pub(crate) async fn propose_bound(
@@ -233,7 +230,8 @@ pub(crate) async fn create_continuous_query(
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
     // Any node may become the leader, which runs the query.
-    if meta.feature_level < NEWER_SYNTAX_LEVEL && tidemark_query::compile::has_newer_syntax(&create.select) {
+    if !meta.supports(Feature::NewerQuerySyntax) && tidemark_query::compile::has_newer_syntax(&create.select)
+    {
         return Err(MetaError::UpgradeIncomplete.into());
     }
     let warning = tidemark_query::check_continuous_query(&create.select, now)?;

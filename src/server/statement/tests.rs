@@ -480,7 +480,7 @@ fn pattern_delete_during_an_upgrade_spares_unrelated_continuous_queries() {
     assert_eq!(sent, [(Some(vec![b"cpu".to_vec()]), None)]);
     server.lagging = Some(NodeId(2));
     assert!(server.execute_as("DELETE FROM /^cp/", "db0", None).contains("node 2 is down or behind"));
-    server.source.meta.borrow_mut().feature_level = DeleteTarget::PATTERN_LEVEL;
+    server.source.meta.borrow_mut().feature_level = tidemark_meta::Feature::DeletePatterns.level();
     server.check(&[("DELETE FROM /^cp/", "")]);
     assert_eq!(server.deletes.take().len(), 1);
 }

@@ -2,5 +2,5 @@
 
 # The level of the commit that `build_old_binary` in scripts/test-long builds.
 OLD_LEVEL = 5
-# `FEATURE_LEVEL` in src/meta/data.rs.
+# `FEATURE_LEVEL` in src/meta/feature.rs.
 NEW_LEVEL = 5

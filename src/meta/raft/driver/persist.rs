@@ -11,12 +11,13 @@ use tidemark_engine::disk::Disk;
 use tidemark_runtime::{LocalFuture, Priority};
 
 use super::{DeliveryReport, Driver, nanos};
+use crate::feature::Feature;
 use crate::raft::RaftRpc;
 use crate::raft::config::TICK;
 use crate::raft::log::Log;
 use crate::raft::message::{self, encode_message};
 use crate::raft::slow_disk::{Keepalive, LeaderGrace};
-use crate::raft::snapshot_transfer::{self, PIECE_BYTES, PIECES_LEVEL};
+use crate::raft::snapshot_transfer::{self, PIECE_BYTES};
 
 /// Limits on the applied entries that are retained after a snapshot, so that members that were down briefly
 /// can catch up from the log.
@@ -121,7 +122,8 @@ impl<D: Disk> Driver<D> {
             return;
         };
         let is_large = is_snapshot && messages[0].len() > PIECE_BYTES;
-        let delivery: LocalFuture<bool> = if is_large && self.state_machine.meta.feature_level >= PIECES_LEVEL
+        let delivery: LocalFuture<bool> = if is_large
+            && self.state_machine.meta.supports(Feature::SnapshotPieces)
         {
             let shared = Rc::clone(&self.shared);
             Box::pin(async move {

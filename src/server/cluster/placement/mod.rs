@@ -20,7 +20,7 @@ use std::rc::Rc;
 
 use tidemark_engine::data::NodeId;
 use tidemark_meta::apply::owners::needs_owners;
-use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL};
+use tidemark_meta::{ClusterMeta, Command, Feature, Leader, MetaStore};
 
 use self::plan::{Inputs, Plan};
 use self::schedule::Schedule;
@@ -45,7 +45,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             continue;
         }
         // Errors of the proposals can be ignored, because the next pass plans the changes again.
-        if meta.feature_level < OPERATIONS_LEVEL {
+        if !meta.supports(Feature::Operations) {
             let unreachable = Vec::from_iter(progress.unreachable.iter().map(|(node, _)| *node));
             if needs_owners(&meta, &unreachable) {
                 let _ = cores.propose(Command::AddOwners { unreachable }).await;
@@ -75,7 +75,7 @@ pub(crate) async fn publish_zone(cores: Cores, zone: String) {
     let node = NodeId(cores.node());
     while cores.fence_reason().is_none() {
         let meta = cores.view().current();
-        if meta.feature_level < OPERATIONS_LEVEL || meta.topology.zone(node).unwrap_or_default() == zone {
+        if !meta.supports(Feature::Operations) || meta.topology.zone(node).unwrap_or_default() == zone {
             cores.view().wait_for_index(meta.index + 1).await;
         } else {
             // A failed proposal is repeated after the tick.

@@ -9,8 +9,8 @@ use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::stats::ShardLoad;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::ShardGroupInfo;
 use tidemark_meta::width::{WIDTH_MIN, shards_for};
+use tidemark_meta::{Feature, ShardGroupInfo};
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{CoreReply, CoreRequest, Cores};
@@ -27,9 +27,6 @@ const SAMPLES: usize = 2;
 /// An older group says nothing about the load. It may hold only a point from a sensor without a clock.
 const HISTORY_NS: i64 = 366 * 86_400 * 1_000_000_000;
 
-/// The feature level from which all nodes serve [`RpcMethod::GroupLoad`].
-const LOAD_LEVEL: u32 = 5;
-
 /// A request for the shard group that contains `timestamp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewGroup<'a> {
@@ -43,7 +40,7 @@ pub struct NewGroup<'a> {
 /// Returns the `shards_per_node` for a new group.
 pub(crate) async fn choose(cores: &Cores, nodes: Option<&dyn Nodes>, group: &NewGroup<'_>) -> u32 {
     let meta = cores.view().current();
-    let may_narrow = !group.is_bulk_load && meta.cores_max() > WIDTH_MIN && meta.feature_level >= LOAD_LEVEL;
+    let may_narrow = !group.is_bulk_load && meta.cores_max() > WIDTH_MIN && meta.supports(Feature::GroupLoad);
     let Some(policy) = meta.retention_policy(group.database, group.policy).filter(|_| may_narrow) else {
         return EVERY_CORE;
     };

@@ -16,9 +16,7 @@ use hashbrown::HashMap;
 use tidemark_engine::data::replica_state::ReplicaState;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{
-    ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL, OwnerChange, OwnerState, ShardInfo,
-};
+use tidemark_meta::{ClusterMeta, Command, Feature, Leader, MetaStore, OwnerChange, OwnerState, ShardInfo};
 
 use super::confirmation::{self, CONFIRM_TIMEOUT};
 use super::shard_files::{ShardFilesOp, call_replica};
@@ -102,7 +100,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
         runtime.housekeeping_tick().await;
         let batch =
             departures.next_batch(cores.cluster_progress().reachable_applied_index, runtime.monotonic_ns());
-        match departures.meta.feature_level >= OPERATIONS_LEVEL {
+        match departures.meta.supports(Feature::Operations) {
             true => remove_confirmed(&cores, &*nodes, batch).await,
             false => remove_at_level_0(&cores, &*nodes, batch).await,
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerState};
+use tidemark_meta::{Command, Feature, OwnerState};
 use tidemark_runtime::Priority;
 
 use super::move_rate::{MoveRate, Rank};
@@ -110,7 +110,7 @@ impl Joins {
         let (joins, node) = (Rc::clone(self), self.nodes.local_id());
         self.cores.runtime().spawn(Priority::Control, async move {
             let propose = async {
-                if joins.cores.view().current().feature_level >= OPERATIONS_LEVEL {
+                if joins.cores.view().current().supports(Feature::Operations) {
                     let command = Command::FinishCopies { node, shards: shards.clone() };
                     return joins.cores.propose(command).await.map(drop);
                 }

@@ -45,7 +45,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::data::{DatabaseId, NodeId};
-use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Feature, RunProgress};
 use tidemark_model::TimeRange;
 use tidemark_runtime::Priority;
 
@@ -441,7 +441,7 @@ impl Service {
         let mut current: BTreeMap<_, _> =
             self.progress.iter().map(|(key, progress)| (key.clone(), progress.to_run(key))).collect();
         let meta = self.cores.view().current();
-        if meta.feature_level < Rewind::LEVEL {
+        if !meta.supports(Feature::Rewinds) {
             current.values_mut().for_each(ContinuousQueryRun::undo_rewind);
         }
         // Dropping a query removes its record, even if it is created again at once.

@@ -32,9 +32,7 @@ use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::data::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{
-    ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, PendingDelete, SCHEMA_CHANGES_LEVEL,
-};
+use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, Feature, MetaError, PendingDelete};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
@@ -87,7 +85,7 @@ impl Deletes {
     async fn delete_and_free_types(&self, mut target: DeleteTarget, name: &ContainerName) -> Result<()> {
         self.cores.refuse_if_draining().map_err(QueryError::statement)?;
         let _request = self.cores.in_flight().begin_request();
-        if self.cores.view().current().feature_level < DeleteTarget::PATTERN_LEVEL {
+        if !self.cores.view().current().supports(Feature::DeletePatterns) {
             target.inline_pattern();
         }
         let source =
@@ -121,7 +119,7 @@ impl Deletes {
         // During an upgrade, the deletes that earlier releases support must keep working.
         let is_named = target.fields.is_some()
             || name.retention_policy.is_some()
-            || self.cores.view().current().feature_level >= SCHEMA_CHANGES_LEVEL;
+            || self.cores.view().current().supports(Feature::SchemaChanges);
         let start_command = match is_named {
             true => {
                 Command::StartNamedDelete { version, coordinator, target: target.clone(), name: name.clone() }

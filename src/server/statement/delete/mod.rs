@@ -16,7 +16,7 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::admin::node_name;
-use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
+use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, Feature, MetaError, RetentionPolicyInfo};
 use tidemark_model::TimeRange;
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_query::DataSource;
@@ -150,7 +150,7 @@ async fn delete_matching(
         }
     };
     // Older nodes count a pattern as a delete from all measurements, and cancel their recomputations.
-    if meta.feature_level < DeleteTarget::PATTERN_LEVEL
+    if !meta.supports(Feature::DeletePatterns)
         && meta.has_query_using(&database.name)
         && pattern.take().is_some()
     {

@@ -3,7 +3,7 @@
 
 use tidemark_influxql::ast::{CreateContinuousQuery, MeasurementName, Statement};
 use tidemark_influxql::{parse_statement, quote_ident};
-use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
+use tidemark_meta::{Command, ContinuousQueryRun, ExistingResults, Feature, RestoredQuery};
 use tidemark_query::check_continuous_query;
 use tidemark_query::compile::compile;
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -99,7 +99,7 @@ impl Queries {
             plan.push(Line::Note, format!("{object} cannot run until {database}.{name} exists"));
         }
         // A stopped server raises its feature level when it starts.
-        if target.client().is_some() && target.meta.feature_level < CatchUp::LEVEL {
+        if target.client().is_some() && !target.meta.supports(Feature::CatchUps) {
             let text = format!(
                 "{object}: upgrade all nodes and run the same command again, or skip its missed windows \
                  with: {}",

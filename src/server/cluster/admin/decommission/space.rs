@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::data::{NodeId, ShardId};
-use tidemark_meta::OPERATIONS_LEVEL;
+use tidemark_meta::Feature;
 
 use crate::cluster::Nodes;
 use crate::cluster::admin::overview::Overview;
@@ -17,7 +17,7 @@ pub(super) async fn shortage(
     overview: &Overview,
     node: NodeId,
 ) -> Option<String> {
-    let nodes = nodes.filter(|_| cores.view().current().feature_level >= OPERATIONS_LEVEL)?;
+    let nodes = nodes.filter(|_| cores.view().current().supports(Feature::Operations))?;
     let sizes = usage::collect(cores, nodes, &overview.meta).await.remove(&node)?.shard_bytes;
     shortage_for(overview, node, &BTreeMap::from_iter(sizes)).await
 }

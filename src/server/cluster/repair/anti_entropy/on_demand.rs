@@ -10,7 +10,7 @@ use std::fmt;
 use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::task::{YieldBudget, join_all};
 use tidemark_meta::repair_report::{RepairReport, UnverifiedShard};
-use tidemark_meta::{ClusterMeta, MetaError, OPERATIONS_LEVEL, ShardGroupInfo};
+use tidemark_meta::{ClusterMeta, Feature, MetaError, ShardGroupInfo};
 
 use super::replicas::Replicas;
 use super::verification::{Verdict, Verification};
@@ -98,7 +98,7 @@ pub async fn repair_page(
     let may_omit_shards = cursor.is_none() && !cores.confirm_lease().await;
     cores.catch_up().await;
     let meta = cores.view().current();
-    if meta.nodes.len() > 1 && meta.feature_level < OPERATIONS_LEVEL {
+    if meta.nodes.len() > 1 && !meta.supports(Feature::Operations) {
         return Err(RepairError::UpgradeIncomplete);
     }
     let is_first = cursor.is_none();
