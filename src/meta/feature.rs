@@ -5,7 +5,7 @@
 
 /// The highest feature level that this release supports. Do not gate a feature on it, because an upgrade to
 /// the next release would then turn that feature off until the last node has restarted.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 
 /// Something that the nodes of an earlier release cannot decode, or would handle differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,4 +3,4 @@
 # The level of the commit that `build_old_binary` in scripts/test-long builds.
 OLD_LEVEL = 5
 # `FEATURE_LEVEL` in src/meta/feature.rs.
-NEW_LEVEL = 5
+NEW_LEVEL = 6
