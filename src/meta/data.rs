@@ -338,18 +338,32 @@ impl DeleteTarget {
 }
 
 impl ClusterMeta {
-    /// Removes what the tools of release b23b4cde cannot decode.
-    pub fn reduce_to_level_4(&mut self) {
-        self.repositories.clear();
-        self.former_names = Arc::default();
-        for report in &mut Arc::make_mut(&mut self.losses).reports {
-            if matches!(report.cause, LossCause::MisdirectedWrites | LossCause::WrongClock) {
+    /// Removes the parts of format 4 that a tool with the feature level `level` cannot decode. Every tool that
+    /// reads this format knows the parts up to level 4.
+    pub(crate) fn reduce_to_level(&mut self, level: u32) {
+        let lacks = |feature: Feature| level < feature.level();
+        if lacks(Feature::RepositoryPlaces) {
+            self.repositories.clear();
+        }
+        if lacks(Feature::FormerNames) {
+            self.former_names = Arc::default();
+        }
+        let is_unknown = |cause| match cause {
+            LossCause::MisdirectedWrites => lacks(Feature::MisdirectedWriteReports),
+            LossCause::WrongClock => lacks(Feature::WrongClockReports),
+            _ => false,
+        };
+        if self.losses.reports.iter().any(|report| is_unknown(report.cause)) {
+            let reports = Arc::make_mut(&mut self.losses).reports.iter_mut();
+            for report in reports.filter(|report| is_unknown(report.cause)) {
                 report.cause = LossCause::DroppedHints;
             }
         }
-        for run in &mut self.continuous_query_runs {
-            run.undo_rewind();
-            run.undo_catch_up();
+        if lacks(Feature::Rewinds) {
+            self.continuous_query_runs.iter_mut().for_each(ContinuousQueryRun::undo_rewind);
+        }
+        if lacks(Feature::CatchUps) {
+            self.continuous_query_runs.iter_mut().for_each(ContinuousQueryRun::undo_catch_up);
         }
     }
 

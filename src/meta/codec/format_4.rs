@@ -1,4 +1,7 @@
 //! The section that format 4 appends to the metadata of format 3, and the arguments of its commands.
+//!
+//! **This is a legacy format, and it is frozen.** Add no field and no enum value, because released nodes and
+//! tools could not decode it. New metadata goes into `format_5.rs`. `golden/format4.meta` pins the bytes.
 
 use std::sync::Arc;
 

@@ -1,10 +1,13 @@
 //! Binary encoding of commands and of the cluster metadata, specified in docs/internals/formats/meta.md.
 //!
 //! Primitive values use [`tidemark_engine::data::binary`]. The first byte of encoded metadata is its format
-//! version.
+//! version. The positional encodings of the metadata's types are frozen; new fields go into [`format_5`].
 
 mod format_2;
 mod format_4;
+mod format_5;
+#[cfg(test)]
+mod format_tests;
 
 use hashbrown::HashSet;
 use tidemark_engine::data::NodeId;
@@ -12,15 +15,20 @@ use tidemark_engine::data::binary::{self, BinaryCodec, take_byte};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use self::format_4::Additions;
+use self::format_5::{FORMAT_WITH_TAGS, Fields, TaggedFields};
 use super::command::*;
 use super::data::*;
+use super::feature::FEATURE_LEVEL;
 
 pub use tidemark_engine::data::binary::Malformed;
 
-/// Current format version. Format 2, the first that was released, has no Raft members and no
-/// `ShardOwner::slot`, which selects the core that holds a replica. Format 3 has no [`Additions`].
-pub const FORMAT: u8 = 4;
+/// The newest format that this release reads. Metadata without tagged fields is written in an older one.
+pub const FORMAT: u8 = FORMAT_WITH_TAGS;
+/// The last positional format, which servers have written since release b23b4cde.
+pub const FORMAT_WITHOUT_TAGS: u8 = 4;
 const FORMAT_WITHOUT_ADDITIONS: u8 = 3;
+/// The first format that was released. It has no Raft members and no `ShardOwner::slot`, which selects the
+/// core that holds a replica.
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
 
 pub fn encode_command(command: &Command) -> Vec<u8> {
@@ -32,15 +40,56 @@ pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
     if bytes.is_empty() { Ok(command) } else { Err(Malformed("trailing bytes after a command")) }
 }
 
+/// Encodes all of the metadata, for the journal and for other nodes.
 pub fn encode_meta(meta: &ClusterMeta) -> Vec<u8> {
-    let mut out = vec![FORMAT];
+    format_5::encode(encode_format_4(meta), &TaggedFields::of(meta, FEATURE_LEVEL))
+}
+
+/// Encodes the metadata for a tool that reads formats up to `format` and has the feature level `level`.
+/// Leaves out what the tool cannot decode. Every tool reads format 3.
+pub fn encode_meta_for(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
+    encode_for::<TaggedFields>(meta, format, level)
+}
+
+/// Encodes the metadata of a backup, in the oldest format that holds what a restore uses.
+pub fn encode_backup_meta(meta: &ClusterMeta) -> Vec<u8> {
+    encode_backup::<TaggedFields>(meta, FEATURE_LEVEL)
+}
+
+pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
+    decode::<TaggedFields>(bytes)
+}
+
+fn encode_for<F: Fields>(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
+    let mut meta = meta.clone();
+    // The tools of earlier releases cannot decode a pattern.
+    meta.pending_deletes.iter_mut().for_each(|delete| delete.target.inline_pattern());
+    meta.reduce_to_level(level);
+    match u8::try_from(format).unwrap_or(u8::MAX) {
+        ..=FORMAT_WITHOUT_ADDITIONS => encode_format_3(&meta),
+        FORMAT_WITHOUT_TAGS => encode_format_4(&meta),
+        FORMAT_WITH_TAGS.. => format_5::encode(encode_format_4(&meta), &F::of(&meta, level)),
+    }
+}
+
+/// A backup has the contents of format 3, but needs format 4 for write limits, and 5 for tagged fields.
+fn encode_backup<F: Fields>(meta: &ClusterMeta, level: u32) -> Vec<u8> {
+    let mut legacy = encode_format_3(meta);
+    if let Some(additions) = Additions::of_write_limits(meta) {
+        legacy[0] = FORMAT_WITHOUT_TAGS;
+        additions.put(&mut legacy);
+    }
+    format_5::encode(legacy, &F::of(meta, level).into_restorable())
+}
+
+fn encode_format_4(meta: &ClusterMeta) -> Vec<u8> {
+    let mut out = vec![FORMAT_WITHOUT_TAGS];
     meta.put(&mut out);
     Additions::of(meta).put(&mut out);
     out
 }
 
-/// Encodes the metadata in format 3, which the tools of earlier releases read.
-pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
+fn encode_format_3(meta: &ClusterMeta) -> Vec<u8> {
     let (mut meta, mut out) = (meta.clone(), vec![FORMAT_WITHOUT_ADDITIONS]);
     for run in &mut meta.continuous_query_runs {
         run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
@@ -69,20 +118,18 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     out
 }
 
-/// Encodes the metadata of a backup. It has the contents of format 3, but needs format 4 for write limits.
-pub fn encode_backup_meta(meta: &ClusterMeta) -> Vec<u8> {
-    let mut out = encode_meta_format_3(meta);
-    if let Some(additions) = Additions::of_write_limits(meta) {
-        out[0] = FORMAT;
-        additions.put(&mut out);
-    }
-    out
+fn decode<F: Fields>(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
+    let Some((&FORMAT_WITH_TAGS, rest)) = bytes.split_first() else { return decode_legacy(bytes) };
+    let (legacy, fields) = format_5::decode::<F>(rest)?;
+    let mut meta = decode_legacy(&legacy)?;
+    fields.add_to(&mut meta)?;
+    Ok(meta)
 }
 
-pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
+fn decode_legacy(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
     let (format, rest) = bytes.split_first().ok_or(Malformed("empty metadata"))?;
     match *format {
-        FORMAT => {
+        FORMAT_WITHOUT_TAGS => {
             binary::decode_exact::<(ClusterMeta, Additions)>(rest).map(|(meta, added)| added.add_to(meta))
         }
         FORMAT_WITHOUT_ADDITIONS => binary::decode_exact(rest),
@@ -91,7 +138,8 @@ pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
     }
 }
 
-/// Like `binary_struct`, but leaves out the fields after the semicolon, which are encoded in [`Additions`].
+/// Like `binary_struct`, but leaves out the fields after the semicolon, which are encoded in [`Additions`]
+/// or in [`TaggedFields`].
 macro_rules! format_3_struct {
     ($type:ty { $($field:ident),*; $($added:ident),* }) => {
         impl BinaryCodec for $type {
@@ -516,7 +564,7 @@ pub(super) mod tests {
             apply(&mut meta, &command).expect("failed to apply the command");
             assert_eq!(decode_meta(&encode_meta(&meta)).map(|meta| meta.last_backup), Ok(expected));
         }
-        assert_eq!(encode_meta_format_3(&meta), [3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(encode_format_3(&meta), [3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]

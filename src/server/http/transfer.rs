@@ -30,7 +30,7 @@ use tidemark_engine::Error as EngineError;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::codec::{FORMAT, decode_command, encode_meta, encode_meta_format_3};
+use tidemark_meta::codec::{decode_command, encode_meta_for};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 use tidemark_net::pool::Reservation;
@@ -71,16 +71,8 @@ impl Http {
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
             "catalogue" if is_get => {
                 self.cores.catch_up().await;
-                let mut meta = (*self.cores.view().current()).clone();
-                // The tools of earlier releases cannot decode a pattern.
-                meta.pending_deletes.iter_mut().for_each(|delete| delete.target.inline_pattern());
-                if head.parameters.find("level").is_none() {
-                    meta.reduce_to_level_4();
-                }
-                match head.parameters.find("format") {
-                    Some(_) if number_parameter(head, "format")? >= FORMAT.into() => encode_meta(&meta),
-                    _ => encode_meta_format_3(&meta),
-                }
+                let (format, level) = (version_parameter(head, "format")?, version_parameter(head, "level")?);
+                encode_meta_for(&self.cores.view().current(), format, level)
             }
             "catalogue" => {
                 let (body, _memory) = self.read_transfer_body("catalogue", head, body).await?;
@@ -259,6 +251,12 @@ fn shard_parameter(head: &Head) -> Result<ShardRef> {
         group: ShardGroupId(number_parameter(head, "group")?),
         shard: ShardId(number_parameter(head, "shard")?),
     })
+}
+
+/// Returns a format or a feature level, or 0 if the client's release does not send it.
+fn version_parameter(head: &Head, name: &str) -> Result<u32> {
+    let number = head.parameters.find(name).map_or(Ok(0), |_| number_parameter(head, name))?;
+    Ok(u32::try_from(number).unwrap_or(u32::MAX))
 }
 
 fn number_parameter(head: &Head, name: &str) -> Result<u64> {

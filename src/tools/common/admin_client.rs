@@ -13,7 +13,7 @@ use tidemark_engine::data::NodeId;
 use tidemark_engine::data::binary::{self, BinaryCodec};
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
-use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
+use tidemark_meta::codec::{FORMAT, FORMAT_WITHOUT_TAGS, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, FEATURE_LEVEL, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 use tidemark_shell::response::QueryResponse;
@@ -90,7 +90,7 @@ impl AdminClient {
     /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
     pub(crate) fn is_previous_release(&self) -> Result<bool> {
         let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
-        Ok(bytes.first() != Some(&FORMAT))
+        Ok(bytes.first().is_none_or(|format| *format < FORMAT_WITHOUT_TAGS))
     }
 
     /// Fails if the server does not respond, or if the client is pinned to a node that it should leave.

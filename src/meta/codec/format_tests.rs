@@ -1,0 +1,298 @@
+//! Pins the legacy formats, and tests format 5 with a sample message.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message;
+use tidemark_engine::data::{DatabaseId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, Version};
+use tidemark_model::TimeRange;
+
+use super::*;
+use crate::{
+    CatchUp, ExistingResults, LossCause, LossReport, Losses, LostShard, Recovery, Topology, WriteLimits,
+};
+
+/// [`full_meta`] in format 4. It must never change, because releases have written this format.
+const GOLDEN: &[u8] = include_bytes!("golden/format4.meta");
+
+fn version(timestamp: u64) -> Version {
+    (timestamp, 1)
+}
+
+fn node(id: u64) -> NodeInfo {
+    let (http_address, tcp_address) = (format!("h{id}:1"), format!("h{id}:2"));
+    NodeInfo { id: NodeId(id), http_address, tcp_address, is_meta: true, is_data: false, cores: 8 }
+}
+
+fn full_database() -> DatabaseInfo {
+    let owners = [(1, OwnerState::Joining), (2, OwnerState::Serving), (3, OwnerState::Leaving)]
+        .map(|(node, state)| ShardOwner { node: NodeId(node), slot: node + 10, state });
+    let group = ShardGroupInfo {
+        id: ShardGroupId(20),
+        start: -21,
+        end: 22,
+        deleted_at: Some(23),
+        type_authority: NodeId(2),
+        shards: vec![ShardInfo { id: ShardId(24), epoch: 25, owners: owners.to_vec() }],
+        last_delete: version(26),
+    };
+    let destinations = vec!["udp://h:1".into()];
+    let policy = RetentionPolicyInfo {
+        id: RetentionPolicyId(5),
+        name: "rp".into(),
+        duration: 27,
+        shard_group_duration: 28,
+        replica_n: 3,
+        shard_groups: [Arc::new(group)].into_iter().collect(),
+        subscriptions: vec![SubscriptionInfo { name: "s".into(), mode: SubscriptionMode::Any, destinations }],
+        write_limits: WriteLimits { future: 29, past: 30 },
+    };
+    let query = ContinuousQueryInfo { name: "cq".into(), query: "SELECT".into(), created_at: Some(31) };
+    DatabaseInfo {
+        id: DatabaseId(4),
+        name: "db".into(),
+        default_retention_policy: "rp".into(),
+        retention_policies: vec![Arc::new(policy)],
+        continuous_queries: vec![query],
+    }
+}
+
+fn full_run() -> ContinuousQueryRun {
+    let ranges = |start: i64| vec![TimeRange::new(start, start + 1)];
+    ContinuousQueryRun {
+        database: DatabaseId(4),
+        name: "cq".into(),
+        last_run: 40,
+        recompute: ranges(41),
+        replica_ranges: vec![(TimeRange::new(43, 44), version(45))],
+        error: "failed".into(),
+        rewind: Some(Rewind { last_run: 46, expired_before: 47, released: ranges(48) }),
+        catch_up: Some(CatchUp {
+            id: 50,
+            request: Some(ExistingResults::Recompute),
+            missed: ranges(51),
+            kept: ranges(53),
+            released: ranges(55),
+            is_held: true,
+            failures: 57,
+        }),
+    }
+}
+
+fn full_delete() -> PendingDelete {
+    let target = DeleteTarget {
+        database: DatabaseId(4),
+        retention_policy: Some(RetentionPolicyId(5)),
+        measurements: Some(vec![b"m".to_vec()]),
+        series: Some(TagFilter::Constant(true)),
+        time: TimeRange::new(60, 61),
+        drops_measurements: false,
+        pattern: None,
+        fields: Some([b"f".to_vec()].into_iter().collect()),
+    };
+    let (coordinator, remaining) = (NodeId(1), vec![NodeId(2)]);
+    PendingDelete { id: 6, version: version(62), coordinator, target, remaining, is_acknowledged: true }
+}
+
+/// Returns metadata in which every part of format 4 is present, with values that tell the fields apart.
+fn full_meta() -> ClusterMeta {
+    let privileges = vec![("db".into(), Privilege::Write)];
+    let time = TimeRange::new(70, 71);
+    let shards =
+        vec![LostShard { id: ShardId(24), database: "db".into(), retention_policy: "rp".into(), time }];
+    let report =
+        LossReport { id: 72, node: NodeId(2), cause: LossCause::WrongClock, detected_at: 73, shards };
+    ClusterMeta {
+        index: 1000,
+        cluster_id: 99,
+        nodes: vec![node(1)],
+        databases: vec![Arc::new(full_database())],
+        users: vec![UserInfo { name: "u".into(), hash: "hash".into(), admin: true, privileges }],
+        pending_deletes: vec![full_delete()],
+        continuous_query_runs: vec![full_run()],
+        last_id: 7,
+        last_shard_group_id: 20,
+        last_shard_id: 24,
+        members: vec![MemberInfo {
+            node: NodeId(1),
+            token: 74,
+            member: 75,
+            version: "0.2.0".into(),
+            incarnation: 76,
+            superseded: vec![77],
+            feature_level: 6,
+        }],
+        feature_level: 5,
+        losses: Arc::new(Losses { reports: vec![report], unlisted_shards: 78, last_id: 79 }),
+        removals: Arc::new(vec![Removal {
+            database: "db".into(),
+            retention_policy: Some("rp".into()),
+            measurement: Some(b"m".to_vec()),
+            time: TimeRange::new(80, 81),
+            version: version(82),
+            last_shard: Some(ShardId(24)),
+        }]),
+        last_backup: 83,
+        repositories: vec![RepositoryPlace { path: 84, mount_point: 85 }],
+        topology: Topology {
+            zones: vec![(NodeId(1), "z".into())],
+            decommissioning: vec![NodeId(2)],
+            is_rebalancing_paused: true,
+            draining: vec![(NodeId(2), 86)],
+            decommissioned: vec![node(3)],
+        },
+        recoveries: Arc::new(vec![Recovery {
+            former_cluster: 87,
+            last_entry: (88, 89),
+            index: 90,
+            survivor: NodeId(1),
+            kept: vec![NodeId(2)],
+            removed: vec![node(7)],
+        }]),
+        unconfirmed_types: Arc::new(BTreeSet::from([(NodeId(2), ShardGroupId(20))])),
+        last_type_resets: BTreeMap::from([(NodeId(1), 91)]),
+        former_names: Arc::new(vec![FormerName { hash: 92, policy: RetentionPolicyId(5), lost_at: 93 }]),
+    }
+}
+
+#[test]
+fn format_4_matches_the_golden_file() {
+    let written = encode_meta(&full_meta());
+    if std::env::var_os("TIDEMARK_GOLDEN").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/codec/golden/format4.meta");
+        return std::fs::write(path, written).expect("failed to write the golden file");
+    }
+    assert_eq!(written, GOLDEN);
+    assert_eq!(decode_meta(GOLDEN), Ok(full_meta()));
+}
+
+#[test]
+fn level_6_alone_changes_no_format() {
+    let meta = ClusterMeta { feature_level: 6, ..full_meta() };
+    assert_eq!(encode_meta(&meta)[0], 4);
+    assert_eq!(encode_meta_for(&meta, 5, 6), encode_meta(&meta));
+    assert_eq!(encode_backup_meta(&meta), encode_backup_meta(&full_meta()));
+}
+
+#[test]
+fn tools_of_level_4_get_nothing_of_level_5() {
+    let read = |level| decode_meta(&encode_meta_for(&full_meta(), 4, level)).expect("failed to decode");
+    assert_eq!(read(5), full_meta());
+    let meta = read(4);
+    let run = &meta.continuous_query_runs[0];
+    assert!(meta.repositories.is_empty() && meta.former_names.is_empty());
+    assert!(run.rewind.is_none() && run.catch_up.is_none());
+    assert_eq!(meta.losses.reports[0].cause, LossCause::DroppedHints);
+    assert_eq!(read(0), meta);
+}
+
+/// Stands for later fields by repeating parts of the metadata.
+#[derive(Clone, PartialEq, Message)]
+struct Sample {
+    /// Of level 6, and restorable.
+    #[prost(message, repeated, tag = "1")]
+    users: Vec<SampleUser>,
+    /// Of level 7, and not restorable.
+    #[prost(int64, tag = "2")]
+    last_backup: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SampleUser {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+/// The hash of a user after [`Sample::add_to`].
+const TAGGED: &str = "tagged";
+
+impl Fields for Sample {
+    fn of(meta: &ClusterMeta, level: u32) -> Self {
+        let users = meta.users.iter().filter(|_| level >= 6);
+        let users = users.map(|user| SampleUser { name: user.name.clone() }).collect();
+        Self { users, last_backup: if level >= 7 { meta.last_backup } else { 0 } }
+    }
+
+    fn into_restorable(self) -> Self {
+        Self { users: self.users, last_backup: 0 }
+    }
+
+    fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        for SampleUser { name } in self.users {
+            let user = meta.users.iter_mut().find(|user| user.name == name);
+            user.ok_or(Malformed("unknown user"))?.hash = TAGGED.into();
+        }
+        Ok(())
+    }
+}
+
+/// The encoding of a [`Sample`] with the user `u`.
+const USER_FIELD: &[u8] = &[0x0a, 3, 0x0a, 1, b'u'];
+
+fn format_5(legacy: &[u8], message: &[u8]) -> Vec<u8> {
+    [vec![5], binary::encode(&(legacy.to_vec(), message.to_vec()))].concat()
+}
+
+#[test]
+fn reader_gets_the_newest_format_and_the_fields_that_it_knows() {
+    let meta = full_meta();
+    let check = |format, level, expected: &[u8]| {
+        assert_eq!(encode_for::<Sample>(&meta, format, level), expected, "format {format}, level {level}");
+    };
+    let (format_3, format_4) = (encode_format_3(&meta), encode_format_4(&meta));
+    check(3, 6, &format_3);
+    check(4, 5, &format_4);
+    check(4, 6, &format_4);
+    check(5, 5, &format_4);
+    check(5, 6, &format_5(&format_4, USER_FIELD));
+    check(6, 6, &format_5(&format_4, USER_FIELD));
+    check(5, 7, &format_5(&format_4, &[USER_FIELD, &[0x10, 83]].concat()));
+}
+
+#[test]
+fn tagged_fields_are_added_to_the_legacy_metadata() {
+    let mut expected = full_meta();
+    expected.users[0].hash = TAGGED.into();
+    assert_eq!(decode::<Sample>(&encode_for::<Sample>(&full_meta(), 5, 6)), Ok(expected));
+}
+
+#[test]
+fn backup_needs_format_5_only_for_restorable_fields() {
+    // The database has write limits.
+    for (databases, legacy_format) in [(full_meta().databases, 4), (Vec::new(), 3)] {
+        let mut meta = ClusterMeta { databases, ..full_meta() };
+        let (legacy, tagged) = (encode_backup_meta(&meta), encode_backup::<Sample>(&meta, 7));
+        assert_eq!(legacy[0], legacy_format);
+        assert_eq!(tagged, format_5(&legacy, USER_FIELD));
+        assert_eq!(decode::<Sample>(&tagged).expect("failed to decode").users[0].hash, TAGGED);
+        meta.users.clear();
+        assert_eq!(encode_backup::<Sample>(&meta, 7), encode_backup_meta(&meta));
+    }
+}
+
+#[test]
+fn unknown_or_invalid_fields_are_rejected() {
+    let legacy = encode_format_4(&full_meta());
+    let check = |message: &[u8], expected| {
+        assert_eq!(decode::<Sample>(&format_5(&legacy, message)), Err(Malformed(expected)), "{message:?}");
+    };
+    let unknown = "unknown metadata field; use the release that wrote it";
+    // Tag 3: alone, after a known field, and inside one.
+    check(&[0x18, 1], unknown);
+    check(&[USER_FIELD, &[0x18, 0]].concat(), unknown);
+    check(&[0x0a, 5, 0x0a, 1, b'u', 0x18, 1], unknown);
+    check(&[0x0a, 9], "invalid tagged metadata");
+    check(&[0x0a, 3, 0x0a, 1, b'x'], "unknown user");
+    // Tag 2047, in the real message.
+    assert_eq!(decode_meta(&format_5(&legacy, &[0xf8, 0x7f, 1])), Err(Malformed(unknown)));
+}
+
+#[test]
+fn format_5_that_is_truncated_extended_or_nested_is_rejected() {
+    let bytes = encode_for::<Sample>(&full_meta(), 5, 7);
+    for length in 0..bytes.len() {
+        assert!(decode::<Sample>(&bytes[..length]).is_err(), "accepted {length} bytes");
+    }
+    assert!(decode::<Sample>(&[&bytes[..], &[0]].concat()).is_err());
+    assert_eq!(decode::<Sample>(&format_5(&bytes, USER_FIELD)), Err(Malformed("unknown metadata format")));
+}
