@@ -338,8 +338,8 @@ impl DeleteTarget {
 }
 
 impl ClusterMeta {
-    /// Removes the parts of format 4 that a tool with the feature level `level` cannot decode. Every tool that
-    /// reads this format knows the parts up to level 4.
+    /// Removes the parts of format 4 that a tool with the feature level `level` cannot decode. Every tool
+    /// that reads this format knows the parts up to level 4.
     pub(crate) fn reduce_to_level(&mut self, level: u32) {
         let lacks = |feature: Feature| level < feature.level();
         if lacks(Feature::RepositoryPlaces) {
