@@ -398,7 +398,7 @@ impl Peers {
         let update = self.clone().fetch_schema_if_changed(
             node,
             rpc,
-            Reservation::new(&account),
+            Reservation::new(account),
             cache_key,
             Rc::clone(cache),
         );
