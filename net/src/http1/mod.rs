@@ -49,7 +49,7 @@ use connection::{ActiveRequest, Connection, ConnectionState, ConnectionTable, Pa
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
-pub use request_target::query;
+pub use request_target::{ESCAPED_IN_PARAMETERS, query};
 pub use response::{ResponseBody, response_length};
 
 /// The response to a long request head that there is no memory for.

@@ -8,10 +8,15 @@
 
 use http::Request;
 use http::request::Parts;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode_byte};
 
 use crate::budget::{Budget, Charge, Usage};
 use crate::error::{Error, Result};
 use crate::limits::{QUERY_OVERFLOW_BYTES_MAX, REQUEST_LINE_BYTES_MAX};
+
+/// The bytes to percent-encode in a parameter: all but the unreserved characters of RFC 3986.
+pub const ESCAPED_IN_PARAMETERS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Returns a request's complete query string. Its `Uri` may hold only a prefix.
 pub fn query(parts: &Parts) -> &str {
@@ -153,9 +158,8 @@ fn needs_encoding(byte: u8) -> bool {
 }
 
 fn put_encoded(out: &mut Vec<u8>, byte: u8) {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     match needs_encoding(byte) {
-        true => out.extend([b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]),
+        true => out.extend_from_slice(percent_encode_byte(byte).as_bytes()),
         false => out.push(byte),
     }
 }

@@ -9,10 +9,11 @@ use std::fmt::Write as _;
 
 use http::Response;
 use http::header::{self, HeaderName};
+use percent_encoding::utf8_percent_encode;
 use tidemark_influxql::{
     REDACTED, has_secret_clause, is_secret_parameter, parse_query, redact_query, redact_url,
 };
-use tidemark_net::http1::{ResponseBody, response_length};
+use tidemark_net::http1::{ESCAPED_IN_PARAMETERS, ResponseBody, response_length};
 
 use super::log_queue::{LogQueue, truncated};
 use super::parameters::decode;
@@ -294,15 +295,8 @@ fn referer(url: &str) -> String {
 }
 
 fn push_url_encoded(out: &mut String, text: &str) {
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            b' ' => out.push('+'),
-            _ => {
-                let _ = write!(out, "%{byte:02X}");
-            }
-        }
-    }
+    let parts = utf8_percent_encode(text, ESCAPED_IN_PARAMETERS);
+    out.extend(parts.map(|part| if part == "%20" { "+" } else { part }));
 }
 
 /// Replaces control characters and double quotes with spaces, so that `text` cannot break the log format.
@@ -327,6 +321,22 @@ mod tests {
             format_form(&parameters, &Redactor::default()),
             " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}"
         );
+    }
+
+    #[test]
+    fn values_are_encoded_as_in_a_form() {
+        for (text, expected) in [
+            ("", ""),
+            ("azAZ09-._~", "azAZ09-._~"),
+            ("a  b+%20", "a++b%2B%2520"),
+            (" !\"#$%&'()*+,/", "+%21%22%23%24%25%26%27%28%29%2A%2B%2C%2F"),
+            (":;<=>?@[\\]^`{|}", "%3A%3B%3C%3D%3E%3F%40%5B%5C%5D%5E%60%7B%7C%7D"),
+            ("\0\n\x7fé", "%00%0A%7F%C3%A9"),
+        ] {
+            let mut encoded = String::new();
+            push_url_encoded(&mut encoded, text);
+            assert_eq!(encoded, expected);
+        }
     }
 
     #[test]

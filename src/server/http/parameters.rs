@@ -1,5 +1,7 @@
 //! Percent-decoded request parameters, from the query string or a form body.
 
+use percent_encoding::percent_decode;
+
 use crate::error::ApiError;
 
 /// Boolean parameters that turn on a protection, and are therefore parsed strictly: an invalid value is an
@@ -104,24 +106,13 @@ pub(crate) fn decode(text: &str) -> String {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return text.to_owned();
     }
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let escaped = bytes.get(at + 1..at + 3).and_then(|digits| {
-            let high = (digits[0] as char).to_digit(16)?;
-            let low = (digits[1] as char).to_digit(16)?;
-            Some((high * 16 + low) as u8)
-        });
-        match (bytes[at], escaped) {
-            (b'%', Some(byte)) => {
-                out.push(byte);
-                at += 2;
-            }
-            (b'+', _) => out.push(b' '),
-            (byte, _) => out.push(byte),
+    // Decoding between the plus signs needs one allocation, and keeps `%2B` apart from them.
+    let mut out = Vec::with_capacity(text.len());
+    for (index, part) in text.as_bytes().split(|byte| *byte == b'+').enumerate() {
+        if index > 0 {
+            out.push(b' ');
         }
-        at += 1;
+        out.extend(percent_decode(part));
     }
     String::from_utf8(out).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
@@ -139,6 +130,25 @@ mod tests {
         assert_eq!((parameters.find("empty"), parameters.find("flag")), (Some(""), Some("")));
         assert_eq!((parameters.find("rp"), parameters.find("%zz")), (None, None));
         assert_eq!(parameters.find("none"), None);
+    }
+
+    #[test]
+    fn malformed_escapes_are_kept_and_invalid_utf8_is_replaced() {
+        for (text, expected) in [
+            ("", ""),
+            ("+a++b+", " a  b "),
+            ("%2B+%2b%20", "+ + "),
+            ("%2541", "%41"),
+            ("é%C3%a9%00", "éé\0"),
+            ("%", "%"),
+            ("%4", "%4"),
+            ("%zz%%41", "%zz%A"),
+            ("%+4%4+1", "% 4%4 1"),
+            ("%é", "%é"),
+            ("a%FF%C3+%A9", "a\u{fffd}\u{fffd} \u{fffd}"),
+        ] {
+            assert_eq!(decode(text), expected, "{text}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use ureq::http::Response;
 
 use super::Connection;
@@ -290,27 +291,45 @@ impl Connection {
     }
 }
 
-/// Percent-encodes a query parameter.
+/// Percent-encodes all but the unreserved characters of RFC 3986, as S3's signatures require.
 pub fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + text.len() / 8);
-    for byte in text.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            byte => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// Reverses [`percent_encode`]. A `%` without two hexadecimal digits is kept.
 pub fn percent_decode(text: &str) -> String {
-    let mut pieces = text.split('%');
-    let mut out = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|it| it.is_ascii_hexdigit()));
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        out.push(byte.unwrap_or(b'%'));
-        out.extend(&piece.as_bytes()[if byte.is_some() { 2 } else { 0 }..]);
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_but_unreserved_characters_are_encoded() {
+        for (text, expected) in [
+            ("", ""),
+            ("azAZ09-._~", "azAZ09-._~"),
+            (" !\"#$%&'()*+,/", "%20%21%22%23%24%25%26%27%28%29%2A%2B%2C%2F"),
+            (":;<=>?@[\\]^`{|}", "%3A%3B%3C%3D%3E%3F%40%5B%5C%5D%5E%60%7B%7C%7D"),
+            ("\0\n\x7fé", "%00%0A%7F%C3%A9"),
+        ] {
+            assert_eq!(percent_encode(text), expected);
+            assert_eq!(percent_decode(expected), text);
+        }
     }
-    String::from_utf8_lossy(&out).into_owned()
+
+    #[test]
+    fn decoding_keeps_plus_signs_and_malformed_escapes() {
+        for (text, expected) in [
+            ("a+b%2b", "a+b+"),
+            ("%2541", "%41"),
+            ("%zz%%41%4", "%zz%A%4"),
+            ("%+4%é%", "%+4%é%"),
+            ("a%FFb", "a\u{fffd}b"),
+        ] {
+            assert_eq!(percent_decode(text), expected, "{text}");
+        }
+    }
 }

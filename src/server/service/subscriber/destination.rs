@@ -8,9 +8,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
+use percent_encoding::{percent_decode, utf8_percent_encode};
 use tidemark_influxql::redact_url;
+use tidemark_net::http1::ESCAPED_IN_PARAMETERS;
 use tidemark_net::http1::client::Client;
 use tidemark_net::socket::system::{UdpSocket, bind_udp};
 use tidemark_net::socket::tls::Tls;
@@ -170,8 +174,8 @@ impl Destination {
         let uri = format!(
             "{}/write?consistency=&db={}&precision=ns&rp={}{}",
             self.path,
-            percent_encode(database),
-            percent_encode(policy),
+            utf8_percent_encode(database, ESCAPED_IN_PARAMETERS),
+            utf8_percent_encode(policy, ESCAPED_IN_PARAMETERS),
             if may_have_unsigned(&lines.bytes) { "&unsigned=true" } else { "" }
         );
         let mut request = Request::builder()
@@ -225,45 +229,17 @@ async fn send_datagrams(socket: &UdpSocket, address: SocketAddr, lines: &Lines) 
 
 /// Builds a Basic `Authorization` header value from a URL's percent-encoded `user:password`.
 fn basic_auth_header(credentials: &str) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
-    let plain = format!("{}:{}", percent_decode(user), percent_decode(password));
-    let mut out = String::from("Basic ");
-    for chunk in plain.as_bytes().chunks(3) {
-        let bits =
-            chunk.iter().enumerate().fold(0u32, |bits, (at, byte)| bits | u32::from(*byte) << (16 - 8 * at));
-        for at in 0..4 {
-            out.push(if at <= chunk.len() {
-                DIGITS[(bits >> (18 - 6 * at) & 63) as usize] as char
-            } else {
-                '='
-            });
+    let mut encoded = credentials.as_bytes().to_vec();
+    // Released versions read `%+A` as `%0A`.
+    for (at, _) in credentials.match_indices("%+") {
+        if encoded.get(at + 2).is_some_and(u8::is_ascii_hexdigit) {
+            encoded[at + 1] = b'0';
         }
     }
-    out
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut out = Vec::new();
-    let mut rest = text.as_bytes();
-    while let [first, after @ ..] = rest {
-        let escaped = match (*first, after) {
-            (b'%', [high, low, ..]) => std::str::from_utf8(&[*high, *low])
-                .ok()
-                .and_then(|digits| u8::from_str_radix(digits, 16).ok()),
-            _ => None,
-        };
-        out.push(escaped.unwrap_or(*first));
-        rest = if escaped.is_some() { &after[2..] } else { after };
+    if !credentials.contains(':') {
+        encoded.push(b':');
     }
-    String::from_utf8_lossy(&out).into_owned()
-}
-
-fn percent_encode(text: &str) -> String {
-    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_unreserved(byte) { (byte as char).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+    format!("Basic {}", BASE64_STANDARD.encode(percent_decode(&encoded).decode_utf8_lossy().as_bytes()))
 }
 
 /// Splits `lines` into datagrams at line boundaries.
@@ -323,6 +299,23 @@ mod tests {
         assert_eq!((udp.scheme, udp.host.as_str(), udp.authorization), (Scheme::Udp, "::1", None));
         assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".to_owned()));
         assert!(Destination::parse("http://h").is_err());
+    }
+
+    #[test]
+    fn credentials_are_decoded_for_basic_authentication() {
+        for (credentials, expected) in [
+            ("", ":"),
+            ("me", "me:"),
+            ("m%3Ae", "m:e:"),
+            ("me:a:b+c", "me:a:b+c"),
+            ("%C3%a9:%2541", "é:%41"),
+            ("%4:%zz%", "%4:%zz%"),
+            ("me:%+A%+z%-1%+", "me:\n%+z%-1%+"),
+            ("%C3:%A9", "\u{fffd}:\u{fffd}"),
+        ] {
+            let expected = format!("Basic {}", BASE64_STANDARD.encode(expected));
+            assert_eq!(basic_auth_header(credentials), expected, "{credentials}");
+        }
     }
 
     #[test]
