@@ -305,6 +305,18 @@ fn start_udp(
     Ok(())
 }
 
+/// Starts a listener's batcher, which is flushed at shutdown.
+fn start_batcher(context: Context<'_>, settings: batch::Settings) -> Rc<Batcher> {
+    let Context { services, shutdown, listeners, .. } = context;
+    shutdown.register(Batcher::start(
+        settings,
+        Rc::clone(&services.writer),
+        services.connections.budget(),
+        listeners.errors.clone(),
+        services.cores.runtime(),
+    ))
+}
+
 fn start_graphite(
     context: Context<'_>,
     position: usize,
@@ -326,13 +338,7 @@ fn start_graphite(
     let input = Rc::new(graphite::GraphiteInput {
         shutdown: Rc::clone(shutdown),
         templates: templates(section)?,
-        batcher: shutdown.register(Batcher::start(
-            settings,
-            Rc::clone(&services.writer),
-            services.connections.budget(),
-            listeners.errors.clone(),
-            runtime,
-        )),
+        batcher: start_batcher(context, settings),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
@@ -386,13 +392,7 @@ fn start_opentsdb(
         shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
-        batcher: shutdown.register(Batcher::start(
-            settings,
-            Rc::clone(&services.writer),
-            services.connections.budget(),
-            listeners.errors.clone(),
-            services.cores.runtime(),
-        )),
+        batcher: start_batcher(context, settings),
         connections: services.connections.clone(),
         body_pool: services.pools.writes.clone(),
         log_errors: section.log_point_errors,
@@ -448,13 +448,7 @@ fn start_collectd(
         shutdown: Rc::clone(shutdown),
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batcher: shutdown.register(Batcher::start(
-            batching,
-            Rc::clone(&services.writer),
-            services.connections.budget(),
-            listeners.errors.clone(),
-            runtime,
-        )),
+        batcher: start_batcher(context, batching),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
         logged_types: RefCell::default(),
