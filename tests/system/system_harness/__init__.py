@@ -1,1 +1,1 @@
-"""What the testers share. It imports none of them, and has no model or checker."""
+"""What the testers and benchmarks share. It imports none of them, and has no model or checker."""

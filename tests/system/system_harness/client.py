@@ -26,16 +26,23 @@ class Client:
 
     def request(self, method: str, path: str, body: str | None = None) -> tuple[int, str]:
         """Returns the status and the body, or raises `NoResponse`."""
-        connection = self._connection or HTTPConnection(self._address, timeout=self._timeout)
         headers = {"Content-Type": "application/x-www-form-urlencoded"} if path == "/query" else {}
+        status, data = self.exchange(method, path, None if body is None else body.encode(), headers)
+        return status, data.decode()
+
+    def exchange(
+        self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+    ) -> tuple[int, bytes]:
+        """Like `request`, but converts no text and chooses no headers."""
+        connection = self._connection or HTTPConnection(self._address, timeout=self._timeout)
         failure: type[NoResponse] = NotSent
         try:
             if connection.sock is None:
                 connection.connect()
             failure = NoResponse
-            connection.request(method, path, None if body is None else body.encode(), headers)
+            connection.request(method, path, body, headers or {})
             response = connection.getresponse()
-            return response.status, response.read().decode()
+            return response.status, response.read()
         except (OSError, HTTPException) as error:
             connection.close()
             raise failure(repr(error)) from None

@@ -24,7 +24,7 @@ def retry(attempt: Callable[[], Result], timeout: float = TIMEOUT, interval: flo
         except NotYet as reason:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"still after {timeout} s: {reason}") from None
-        time.sleep(interval or backoff)
+        time.sleep(backoff if interval is None else interval)
         backoff = min(backoff * 1.5, RETRY_INTERVAL_MAX)
 
 
