@@ -26,6 +26,7 @@ from harness import (
     log,
     read_strings,
     report_ratio,
+    started,
     wait_until_idle,
     wait_until_settled,
 )
@@ -86,10 +87,9 @@ def server(binary: Path, directory: Path, port: int) -> Iterator[Node]:
     """Runs an empty node with the default number of cores, and deletes its files afterwards."""
     node = Node(binary, directory, port, "", cores=0)
     try:
-        node.start()
-        yield node
+        with started([node]):
+            yield node
     finally:
-        node.kill()
         shutil.rmtree(directory)
 
 
@@ -100,7 +100,7 @@ class Benchmark:
         self.megabytes: int = options.megabytes
         self.settle: float = options.settle
         self.repository = self.directory / "repository"
-        self.backup = [str(node.binary), "backup", "-host", f"127.0.0.1:{node.port}", str(self.repository)]
+        self.backup = [str(node.binary), "backup", "-host", node.address, str(self.repository)]
         # The number of values written, and the sum of their CRCs.
         self.written = (0, 0)
         self.load_requests = 0
@@ -119,12 +119,12 @@ class Benchmark:
 
     def full_backup(self) -> Cost:
         self.remove_repository()
-        evict_from_page_cache(self.node.directory / "data")
+        evict_from_page_cache(self.node.root / "data")
         return run(self.directory, *self.backup)
 
     def copy(self, script: str) -> Cost:
         copy = self.directory / "copy"
-        cost = run(self.directory, "sh", "-c", script, "sh", self.node.directory / "data", copy)
+        cost = run(self.directory, "sh", "-c", script, "sh", self.node.root / "data", copy)
         remove_and_settle(copy)
         return cost
 
@@ -135,7 +135,7 @@ class Benchmark:
         size = self.fill(self.megabytes - quarter, range(GROUPS // 4, GROUPS))
         backups, durable_copies, plain_copies = [], [], []
         for _ in range(ROUNDS):
-            evict_from_page_cache(self.node.directory / "data")
+            evict_from_page_cache(self.node.root / "data")
             durable_copies.append(self.copy('cp -r "$1" "$2" && sync -f "$2"'))
             # The first copy has left the files in the page cache.
             plain_copies.append(self.copy('cp -r "$1" "$2"'))
@@ -163,8 +163,8 @@ class Benchmark:
         for _ in range(ROUNDS):
             with server(self.node.binary, self.directory / "target", self.node.port + 10) as target:
                 evict_from_page_cache(self.repository)
-                host = f"127.0.0.1:{target.port}"
-                restores.append(run(self.directory, target.binary, "restore", "-host", host, self.repository))
+                command = (target.binary, "restore", "-host", target.address, self.repository)
+                restores.append(run(self.directory, *command))
                 if (found := read_strings(target, self.megabytes)) != self.written:
                     sys.exit(f"restored (values, checksum) {found}, but {self.written} were written")
         compare("Restore versus a full backup, s", median(restores).seconds, full.seconds)

@@ -5,12 +5,14 @@ writes: each query runs TIMES times, after the cache has been flushed to TSM fil
 
   bench/bodies.py PORT PID HOSTS BODIES ROWS [TIMES]
 """
-import http.client
 import random
 import subprocess
 import sys
 import time
 import urllib.parse
+
+import harness  # puts system_harness on the path
+from system_harness.client import Client
 
 port, pid, hosts, bodies, rows, *times = map(int, sys.argv[1:])
 TAGS = ('region=eu-central-1,datacenter=eu-central-1a,os=Ubuntu16.10,arch=x86,'
@@ -32,16 +34,14 @@ def set_profiling(state):
 
 
 def get(path):
-    connection.request('GET', path)
-    response = connection.getresponse()
-    text = response.read().decode()
-    assert response.status == 200 and '"error"' not in text, text[:500]
+    status, text = connection.request('GET', path)
+    assert status == 200 and '"error"' not in text, text[:500]
     return text
 
 
 random.seed(7)
 values = [[50] * len(FIELDS) for _ in range(hosts)]
-connection = http.client.HTTPConnection('127.0.0.1', port, timeout=120)
+connection = Client(f'127.0.0.1:{port}', keep_alive=True)
 for body in range(bodies):
     if body == bodies // 4 and not times:
         set_profiling('on')
@@ -52,10 +52,8 @@ for body in range(bodies):
         fields = ','.join(f'usage_{name}={value}i' for name, value in zip(FIELDS, values[host]))
         timestamp = f'{1700000000 + row // hosts * 10}000000000'
         lines.append(f'cpu,hostname=host_{host},rack={host % 100},{TAGS} {fields} {timestamp}')
-    connection.request('POST', '/write?db=d', '\n'.join(lines))
-    response = connection.getresponse()
-    assert response.status == 204, response.read()
-    response.read()
+    status, text = connection.request('POST', '/write?db=d', '\n'.join(lines))
+    assert status == 204, text
 if times:
     while any(line.startswith('tidemark_cache_rows{') and not line.endswith(' 0')
               for line in get('/metrics').splitlines()):

@@ -6,7 +6,6 @@ Every result is checked against DuckDB's. Run it with `bench/measure extensions`
 import argparse
 import sys
 import time
-import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,9 +16,11 @@ from harness import (
     START_SECONDS,
     Node,
     report_ratio,
+    started,
     wait_until_idle,
     wait_until_settled,
 )
+from system_harness.client import query_path
 
 HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
 MIDDLE, END = START_SECONDS + WEEK, START_SECONDS + 2 * WEEK
@@ -98,7 +99,7 @@ class Benchmark:
 
     def verified(self, query: Query) -> Callable[[], bytes]:
         """Checks a query's result, which also warms both systems up. Returns a function that runs it."""
-        path = "/query?" + urllib.parse.urlencode({"db": "benchmark", "epoch": "s", "q": query.influxql})
+        path = query_path(query.influxql, db="benchmark", epoch="s")
 
         def run() -> bytes:
             status, body = self.node.request(path)
@@ -132,15 +133,11 @@ def main() -> None:
     options = parser.parse_args()
     node = Node(options.binary, options.directory / "node", options.port, join="", cores=2)
     settings = {"threads": node.cores, "autoinstall_known_extensions": False}
-    try:
-        node.start()
-        with duckdb.connect(options.directory / "bench.duckdb", config=settings) as database:
-            database.execute("SET enable_progress_bar = false")
-            benchmark = Benchmark(node, database)
-            benchmark.load(options.hosts)
-            benchmark.measure()
-    finally:
-        node.kill()
+    with started([node]), duckdb.connect(options.directory / "bench.duckdb", config=settings) as database:
+        database.execute("SET enable_progress_bar = false")
+        benchmark = Benchmark(node, database)
+        benchmark.load(options.hosts)
+        benchmark.measure()
 
 
 if __name__ == "__main__":

@@ -1,19 +1,30 @@
 """Servers, test data and reporting for the Python benchmarks in this directory."""
 
 import base64
-import http.client
-import json
 import os
 import random
-import re
-import subprocess
+import signal
 import sys
 import time
-import urllib.parse
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+# The benchmarks are run by their paths, without PYTHONPATH. Import this module before `system_harness`.
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests" / "system"))
+
+from system_harness.client import (
+    Client,
+    NoResponse,
+    first_result,
+    metric_values,
+    named_rows,
+    query_path,
+)
+from system_harness.server import Server
+from system_harness.waiting import wait_for
 
 # 2016-01-01, far enough in the past that all shard groups are historical.
 START_SECONDS = 1451606400
@@ -24,6 +35,8 @@ SERIES_PER_QUERY = 25
 WAIT_SECONDS_MAX = 1800
 # The default duration of a shard group.
 GROUP_SECONDS = 7 * 86_400
+# Not inherited, with any prefix, because they could point a server at other data.
+LOCATION_VARIABLES = ("META_DIR", "DATA_DIR", "DATA_WAL_DIR", "BIND_ADDRESS", "HTTP_BIND_ADDRESS")
 
 
 def report(part: str, name: str, value: object, goal: str = "") -> None:
@@ -42,11 +55,10 @@ def log(message: str) -> None:
 
 
 def wait_until(description: str, condition: Callable[[], bool], interval: float = 1) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting until {description}")
-        time.sleep(interval)
+    try:
+        wait_for(description, condition, WAIT_SECONDS_MAX, interval)
+    except TimeoutError:
+        sys.exit(f"timed out waiting until {description}")
 
 
 def cpu_seconds(pid: int) -> float:
@@ -54,28 +66,52 @@ def cpu_seconds(pid: int) -> float:
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
-class Node:
-    """A server process with its directories. Its RPC port is its HTTP port plus 2."""
+class MeasuredServer(Server):
+    """A tidemarkd or an influxd, which inherits the environment and may reuse an existing directory.
 
-    process: subprocess.Popen[bytes]
+    The configuration and the log are beside the directory, so that they do not count as data.
+    """
 
-    def __init__(self, binary: Path, directory: Path, port: int, join: str, cores: int = 1) -> None:
-        self.binary, self.directory, self.port, self.join = binary, directory, port, join
-        self.cores = cores
+    def __init__(self, root: Path, port: int, rpc_port: int, settings: str = "") -> None:
+        super().__init__(root.absolute(), port, rpc_port, exist_ok=True)
+        self.config, self.log_path = root.with_suffix(".conf"), root.with_suffix(".log")
+        self.port = port
+        self.environment: dict[str, str] = {}
+        # Unlike Tidemark, influxd monitors itself and reports its usage by default.
+        settings = f'wal-dir = "{self.root}/wal"\n{settings}\n[monitor]\nstore-enabled = false\n'
+        self.write_config("", settings, top_level="reporting-disabled = true\n")
+
+    def process_environment(self) -> dict[str, str]:
+        names = (name for name in os.environ if name.partition("_")[2] not in LOCATION_VARIABLES)
+        return {name: os.environ[name] for name in names} | self.environment
+
+    def stop(self) -> int | None:
+        """Shuts the server down gracefully, and returns its exit status."""
+        self.send(signal.SIGTERM)
+        return self.wait(WAIT_SECONDS_MAX)
+
+    def request(self, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+        return Client(self.address).exchange("GET" if body is None else "POST", path, body)
+
+    def written_bytes(self) -> int:
+        """Returns the bytes that all threads of the process have sent to the disk."""
+        lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
+        return int(dict(line.split(": ") for line in lines)["write_bytes"])
+
+
+class Node(MeasuredServer):
+    """A tidemarkd with short cold durations. Its RPC port is its HTTP port plus 2."""
+
+    def __init__(self, binary: Path, root: Path, port: int, join: str, cores: int = 1) -> None:
+        super().__init__(root, port, port + 2)
+        self.binary, self.join, self.cores = binary, join, cores
         # In bytes per second. 0 means no limit.
         self.move_rate = 0
-        self.environment: dict[str, str] = {}
         # A command that runs the server, such as a profiler.
         self.launcher: list[str] = []
-        self.rpc_address = f"127.0.0.1:{port + 2}"
 
-    def start(self) -> None:
+    def process_environment(self) -> dict[str, str]:
         settings = {
-            "META_DIR": self.directory / "meta",
-            "DATA_DIR": self.directory / "data",
-            "DATA_WAL_DIR": self.directory / "wal",
-            "HTTP_BIND_ADDRESS": f"127.0.0.1:{self.port}",
-            "BIND_ADDRESS": self.rpc_address,
             "JOIN": self.join,
             "HTTP_LOG_ENABLED": "false",
             "ENGINE_CORES": self.cores,
@@ -84,50 +120,28 @@ class Node:
             "DATA_CACHE_SNAPSHOT_WRITE_COLD_DURATION": "2s",
             "DATA_COMPACT_FULL_WRITE_COLD_DURATION": "5s",
         }
-        environment = os.environ | {f"TIDEMARK_{key}": str(value) for key, value in settings.items()}
-        environment |= self.environment
-        self.directory.mkdir(parents=True, exist_ok=True)
-        log_path = self.directory.with_suffix(".log")
-        with log_path.open("ab") as output:
-            command = [*self.launcher, str(self.binary), "run", "-config", "/dev/null"]
-            self.process = subprocess.Popen(command, env=environment, stdout=output, stderr=output)
+        defaults = {f"TIDEMARK_{key}": str(value) for key, value in settings.items()}
+        return super().process_environment() | defaults | self.environment
+
+    def start(self) -> None:
+        self.spawn(*self.launcher, self.binary)
 
         def is_ready() -> bool:
-            if self.process.poll() is not None:
-                sys.exit(f"the node on port {self.port} exited:\n{log_path.read_text()[-2000:]}")
+            if not self.is_running():
+                sys.exit(f"the node on port {self.port} exited:\n{self.output()[-2000:]}")
             try:
                 return self.request("/ready")[0] < 300
-            except OSError:
+            except NoResponse:
                 return False
 
         wait_until(f"the node on port {self.port} is ready", is_ready, 0.02)
 
-    def kill(self) -> None:
-        if hasattr(self, "process"):
-            self.process.kill()
-            self.process.wait()
-
-    def request(self, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)
-        try:
-            connection.request("GET" if body is None else "POST", path, body)
-            response = connection.getresponse()
-            return response.status, response.read()
-        finally:
-            connection.close()
-
     def query(self, statement: str) -> list[dict[str, Any]]:
         """Returns the rows of all series, keyed by column name."""
-        status, body = self.request(
-            "/query?" + urllib.parse.urlencode({"db": "benchmark", "q": statement}), b""
-        )
-        if status != 200 or "error" in (result := json.loads(body)["results"][0]):
+        status, body = self.request(query_path(statement, db="benchmark"), b"")
+        if status != 200 or "error" in (result := first_result(body.decode())):
             sys.exit(f"{statement} failed with status {status}: {body[:500]!r}")
-        return [
-            dict(zip(series["columns"], row, strict=True))
-            for series in result.get("series", [])
-            for row in series.get("values", [])
-        ]
+        return named_rows(result)
 
     def write(self, lines: list[str]) -> None:
         """Writes to all replicas, and retries while the cluster is overloaded."""
@@ -145,20 +159,27 @@ class Node:
         wait_until("a write succeeds", is_stored)
 
     def metric(self, name: str) -> float:
-        text = self.request("/metrics")[1].decode()
-        values = re.findall(rf"^tidemark_{name}(?:{{.*}})? (\S+)$", text, re.MULTILINE)
+        values = metric_values(self.request("/metrics")[1].decode(), name)
         if not values:
             sys.exit(f"the server has no metric tidemark_{name}")
-        return sum(map(float, values))
+        return float(sum(values))
 
     def cpu_seconds(self) -> float:
-        return cpu_seconds(self.process.pid)
+        return cpu_seconds(self.pid)
 
-    def written_bytes(self) -> int:
-        counters = dict(
-            line.split(": ") for line in Path(f"/proc/{self.process.pid}/io").read_text().splitlines()
-        )
-        return int(counters["write_bytes"])
+
+@contextmanager
+def started(nodes: list[Node]) -> Iterator[None]:
+    """Starts the nodes and waits until all are voters. Kills them afterwards, with any that were appended."""
+    try:
+        for node in nodes:
+            node.start()
+        if len(nodes) > 1:
+            wait_until("all nodes are voters", lambda: nodes[0].metric("meta_voters") == len(nodes), 0.2)
+        yield
+    finally:
+        for node in nodes:
+            node.kill()
 
 
 def is_fully_replicated(node: Node) -> bool:

@@ -24,6 +24,7 @@ from harness import (
     Node,
     log,
     report,
+    started,
     wait_until,
     wait_until_idle,
     wait_until_settled,
@@ -45,7 +46,7 @@ Round = Callable[[list[Node], int], float]
 
 def cpu_seconds(nodes: list[Node]) -> float:
     """Reads the clocks of clock_getcpuclockid(3), because /proc counts in steps of 10 ms."""
-    return sum(time.clock_gettime(~node.process.pid << 3 | 2) for node in nodes)
+    return sum(time.clock_gettime(~node.pid << 3 | 2) for node in nodes)
 
 
 def varint(value: int) -> bytes:
@@ -71,8 +72,7 @@ def write_point(node: Node, hour: int) -> None:
 
 
 def restart(node: Node) -> None:
-    node.process.terminate()
-    node.process.wait()
+    node.stop()
     node.start()
 
 
@@ -85,10 +85,7 @@ def cluster(options: argparse.Namespace, port: int, size: int, groups: int) -> I
         nodes = [first]
         for n in range(1, size):
             nodes.append(Node(binary, Path(directory, str(n)), port + 10 * n, first.rpc_address))
-        try:
-            for node in nodes:
-                node.start()
-            wait_until("all nodes are voters", lambda: first.metric("meta_voters") == size, 0.2)
+        with started(nodes):
             first.query(f"CREATE DATABASE benchmark WITH REPLICATION {size} SHARD DURATION 1h")
             log(f"creating {groups} shard groups in a cluster of {size}")
             with ThreadPoolExecutor(WRITERS) as pool:
@@ -99,9 +96,6 @@ def cluster(options: argparse.Namespace, port: int, size: int, groups: int) -> I
                 restart(first)
             wait_until_settled(nodes)
             yield nodes
-        finally:
-            for node in nodes:
-                node.kill()
 
 
 def repeated(change: Callable[[Node, int], object]) -> Round:
@@ -119,7 +113,7 @@ def add_owners(nodes: list[Node], number: int) -> float:
 
     def serving() -> int:
         # Polling a server would add to its CPU time.
-        logs = "".join(node.directory.with_suffix(".log").read_text() for node in nodes)
+        logs = "".join(node.log_path.read_text() for node in nodes)
         # Many changes at once are logged as counts.
         counts = re.findall(r" serving=(\d+) ", logs)
         return logs.count("a replica is now served by this node") + sum(map(int, counts))

@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import geometric_mean, median
 
-from harness import START_SECONDS, Node, report, wait_until_settled
+from harness import START_SECONDS, Node, report, started, wait_until_settled
 
 GOAL = "at most 1.3"
 LINES_PER_REQUEST = 5000
@@ -68,21 +68,22 @@ def batches(lines: list[str]) -> Iterator[list[str]]:
 @contextmanager
 def loaded_server(options: argparse.Namespace, variant: str, bodies: list[bytes]) -> Iterator[Node]:
     port = options.port + 10 * list(VARIANTS).index(variant)
-    node = Node(options.binaries / "tidemarkd", options.directory / str(port), port, "")
+    root = options.directory / str(port)
+    # Fails if the directory exists, because it is deleted afterwards.
+    root.mkdir(parents=True)
+    node = Node(options.binaries / "tidemarkd", root, port, "")
     node.environment = VARIANTS[variant]
-    node.directory.mkdir(parents=True)
     try:
-        node.start()
-        node.query("CREATE DATABASE benchmark")
-        for body in bodies:
-            while (response := node.request("/write?db=benchmark", body))[0] == 503:
-                time.sleep(0.1)
-            if response[0] != 204:
-                sys.exit(f"a write failed: {response}")
-        yield node
+        with started([node]):
+            node.query("CREATE DATABASE benchmark")
+            for body in bodies:
+                while (response := node.request("/write?db=benchmark", body))[0] == 503:
+                    time.sleep(0.1)
+                if response[0] != 204:
+                    sys.exit(f"a write failed: {response}")
+            yield node
     finally:
-        node.kill()
-        shutil.rmtree(node.directory)
+        shutil.rmtree(root)
 
 
 def report_ratios(name: str, samples: Samples) -> dict[str, float]:
@@ -112,8 +113,7 @@ def ingest(options: argparse.Namespace) -> None:
         for variant in list(VARIANTS) * options.rounds:
             before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
             with loaded_server(options, variant, bodies) as node:
-                node.process.terminate()
-                if node.process.wait():
+                if node.stop():
                     sys.exit("the server failed to shut down")
             samples[variant].append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before)
         report_ratios(f"Ingest of {name}, CPU seconds", samples)
@@ -130,7 +130,7 @@ def queries(options: argparse.Namespace) -> None:
         # The servers use the first CPU. The client would compete with them there.
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
         for variant in list(VARIANTS) * options.rounds:
-            arguments = f"query --json --steps {QUERY_STEPS} --address 127.0.0.1:{nodes[variant].port}"
+            arguments = f"query --json --steps {QUERY_STEPS} --address {nodes[variant].address}"
             for result in json.loads(run_bench(options, f"{arguments} --budget-ms 200")[-1]):
                 samples[result["query"]][variant].append(result["p50_ms"])
     ratios = [report_ratios(f"`{name}`, median ms", values) for name, values in samples.items()]

@@ -52,7 +52,7 @@ class Moves:
 def add_node(nodes: list[Node], move_rate: int, poll_seconds: float) -> Moves:
     """Starts a fourth node, appends it to `nodes`, and waits until rebalancing has ended."""
     first = nodes[0]
-    new = Node(first.binary, first.directory.with_name("3"), first.port + 30, first.rpc_address)
+    new = Node(first.binary, first.root.with_name("3"), first.port + 30, first.rpc_address)
     new.move_rate = move_rate
     nodes.append(new)
     log("starting the fourth node")

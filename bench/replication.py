@@ -32,6 +32,7 @@ from harness import (
     read_strings,
     report,
     report_ratio,
+    started,
     wait_until,
     wait_until_idle,
     wait_until_settled,
@@ -55,14 +56,10 @@ def cluster(binary: Path, directory: Path, port: int, replicas: int) -> Iterator
     first = Node(binary, directory / "0", port, "")
     nodes = [first] + [Node(binary, directory / str(n), port + 10 * n, first.rpc_address) for n in (1, 2)]
     try:
-        for node in nodes:
-            node.start()
-        wait_until("all nodes are voters", lambda: first.metric("meta_voters") == len(nodes), 0.2)
-        first.query(f"CREATE DATABASE benchmark WITH REPLICATION {replicas} SHARD DURATION 1h")
-        yield nodes
+        with started(nodes):
+            first.query(f"CREATE DATABASE benchmark WITH REPLICATION {replicas} SHARD DURATION 1h")
+            yield nodes
     finally:
-        for node in nodes:
-            node.kill()
         shutil.rmtree(directory)
 
 
@@ -163,7 +160,7 @@ def rest(options: argparse.Namespace) -> None:
 
 def time_backup(node: Node, directory: Path) -> float:
     begun = time.monotonic()
-    command = [str(node.binary), "backup", "-host", f"127.0.0.1:{node.port}", str(directory)]
+    command = [str(node.binary), "backup", "-host", node.address, str(directory)]
     subprocess.run(command, check=True, stdout=sys.stderr, timeout=WAIT_SECONDS_MAX)
     seconds = time.monotonic() - begun
     shutil.rmtree(directory)
@@ -174,7 +171,7 @@ def time_rebuild(node: Node) -> float:
     """Returns the seconds from starting the node without its data until its replicas are current."""
     node.kill()
     for name in ("data", "wal"):
-        shutil.rmtree(node.directory / name)
+        shutil.rmtree(node.root / name)
     os.sync()
     begun = time.monotonic()
     node.start()

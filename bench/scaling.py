@@ -9,7 +9,6 @@ narrow        what one shard sustains with the per-core pools of the largest nod
 """
 
 import argparse
-import http.client
 import json
 import random
 import re
@@ -23,7 +22,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from harness import GROUP_SECONDS, Node, is_fully_replicated, log, report, wait_until
+from harness import (
+    GROUP_SECONDS,
+    Node,
+    is_fully_replicated,
+    log,
+    report,
+    started,
+    wait_until,
+)
+from system_harness.client import Client
 
 HOSTS = 100
 FIELDS = 5
@@ -59,29 +67,24 @@ def running(
     """Starts `count` empty nodes with default settings, apart from their size and `settings`."""
     with tempfile.TemporaryDirectory(prefix="tidemark-scaling.") as directory:
         nodes: list[Node] = []
-        try:
-            for number in range(count):
-                join = nodes[0].rpc_address if nodes else ""
-                node = Node(options.tidemarkd, Path(directory, str(number)), options.port + 10 * number, join, cores)
-                defaults = {
-                    "ENGINE_MEMORY": f"{cores * options.core_mib}m",
-                    "ENGINE_IO": options.io,
-                    # Only pinned cores spin, which would distort the comparison.
-                    "ENGINE_PIN_CORES": "never",
-                    "DATA_CACHE_SNAPSHOT_WRITE_COLD_DURATION": "10m",
-                    "DATA_COMPACT_FULL_WRITE_COLD_DURATION": "4h",
-                }
-                node.environment = {f"TIDEMARK_{key}": value for key, value in (defaults | settings).items()}
-                if profile:
-                    node.launcher = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--max-threads=2000"]
-                    node.launcher.append(f"--callgrind-out-file={node.directory}/profile")
-                nodes.append(node)
-                node.start()
-            wait_until("all nodes are voters", lambda: count == 1 or nodes[0].metric("meta_voters") == count, 0.2)
+        for number in range(count):
+            join = nodes[0].rpc_address if nodes else ""
+            node = Node(options.tidemarkd, Path(directory, str(number)), options.port + 10 * number, join, cores)
+            defaults = {
+                "ENGINE_MEMORY": f"{cores * options.core_mib}m",
+                "ENGINE_IO": options.io,
+                # Only pinned cores spin, which would distort the comparison.
+                "ENGINE_PIN_CORES": "never",
+                "DATA_CACHE_SNAPSHOT_WRITE_COLD_DURATION": "10m",
+                "DATA_COMPACT_FULL_WRITE_COLD_DURATION": "4h",
+            }
+            node.environment = {f"TIDEMARK_{key}": value for key, value in (defaults | settings).items()}
+            if profile:
+                node.launcher = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--max-threads=2000"]
+                node.launcher.append(f"--callgrind-out-file={node.root}/profile")
+            nodes.append(node)
+        with started(nodes):
             yield nodes
-        finally:
-            for node in nodes:
-                node.kill()
 
 
 class QuietDatabase:
@@ -89,9 +92,7 @@ class QuietDatabase:
 
     def __init__(self, nodes: list[Node]) -> None:
         self.node, self.values, self.sent = nodes[0], random.Random(1), 0
-        self.connections = [
-            http.client.HTTPConnection("127.0.0.1", self.node.port, timeout=120) for _ in range(CONNECTIONS)
-        ]
+        self.connections = [Client(self.node.address, keep_alive=True) for _ in range(CONNECTIONS)]
         self.node.query(f"CREATE DATABASE benchmark WITH REPLICATION {len(nodes)}")
         # The start of the day, so that no write crosses into another group.
         self.start = int(time.time()) // 86_400 * 86_400
@@ -108,14 +109,12 @@ class QuietDatabase:
         connection = self.connections[self.sent % CONNECTIONS]
 
         def is_served() -> bool:
-            connection.request("POST", path, body.encode())
-            response = connection.getresponse()
-            text = response.read()
-            if response.status == 503:
+            status, text = connection.exchange("POST", path, body.encode())
+            if status == 503:
                 log(f"retrying a request: {text[:200]!r}")
-            elif response.status != 204 and b'"values"' not in text:
-                sys.exit(f"{path} failed with status {response.status}: {text[:500]!r}")
-            return response.status != 503
+            elif status != 204 and b'"values"' not in text:
+                sys.exit(f"{path} failed with status {status}: {text[:500]!r}")
+            return status != 503
 
         wait_until("a request succeeds", is_served, 0.1)
 
@@ -143,7 +142,7 @@ def repeat(request: Callable[[], None], times: int) -> None:
 def thread_counters(nodes: list[Node]) -> Figures:
     totals = dict.fromkeys(("CPU µs", "CPU µs of core 0", "context switches"), 0.0)
     for node in nodes:
-        for task in Path(f"/proc/{node.process.pid}/task").iterdir():
+        for task in Path(f"/proc/{node.pid}/task").iterdir():
             try:
                 name, (cpu_ns, _, switches) = (task / "comm").read_text(), (task / "schedstat").read_text().split()
             except OSError:
@@ -193,14 +192,13 @@ def quiet(options: argparse.Namespace, cores: int, count: int = 1) -> Figures:
         measure("short query", database.query, REQUESTS)
         measure("schema statement", database.list_schema, REQUESTS)
         figures["connections between nodes"] = len(rpc_sockets(nodes).splitlines())
-        figures["descriptors of a node"] = len(list(Path(f"/proc/{nodes[0].process.pid}/fd").iterdir()))
+        figures["descriptors of a node"] = len(list(Path(f"/proc/{nodes[0].pid}/fd").iterdir()))
         shards = nodes[0].query("SHOW SHARDS")
         group = sorted({shard["shard_group"] for shard in shards})[1]
         figures["shards per group"] = sum(shard["shard_group"] == group for shard in shards)
         # A graceful shutdown writes the caches to files.
-        nodes[0].process.terminate()
-        nodes[0].process.wait()
-        paths = (nodes[0].directory / "data" / "data" / str(group)).rglob("*")
+        nodes[0].stop()
+        paths = (nodes[0].root / "data" / "data" / str(group)).rglob("*")
         figures["files per group"] = sum(path.is_file() for path in paths)
         return figures
 
@@ -226,13 +224,13 @@ def instructions(options: argparse.Namespace, cores: int) -> Figures:
         database, node = QuietDatabase(nodes), nodes[0]
 
         def control(command: str) -> None:
-            subprocess.run(["callgrind_control", command, str(node.process.pid)], check=True, capture_output=True)
+            subprocess.run(["callgrind_control", command, str(node.pid)], check=True, capture_output=True)
 
         def count(request: Callable[[], None]) -> float:
             control("--zero")
             repeat(request, REQUESTS // 2)
             control("--dump")
-            profile = max(node.directory.glob("profile.*")).read_text()
+            profile = max(node.root.glob("profile.*")).read_text()
             return int(re.findall(r"^totals: (\d+)", profile, re.MULTILINE)[0]) / (REQUESTS // 2)
 
         time.sleep(SETTLE_SECONDS)
@@ -246,7 +244,7 @@ def instructions(options: argparse.Namespace, cores: int) -> Figures:
 
 def ingest(options: argparse.Namespace, node: Node, hosts: int, connections: int, values: int) -> dict[str, Any]:
     """Loads and verifies ten fields per host. Returns the results of `tidemark-bench ingest`."""
-    flags = {"address": f"127.0.0.1:{node.port}", "hosts": hosts, "connections": connections, "settle": 0}
+    flags = {"address": node.address, "hosts": hosts, "connections": connections, "settle": 0}
     flags |= {"steps": max(3, values // 10 // hosts), "batch": 5000}
     command = [options.bench, "ingest", "--json", *(f"--{name}={value}" for name, value in flags.items())]
     output = subprocess.check_output(command, text=True)

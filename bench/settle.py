@@ -4,7 +4,6 @@ All arguments after the program are flags of `ingest`, and must include `--json`
 """
 
 import argparse
-import http.client
 import json
 import os
 import re
@@ -13,11 +12,12 @@ import sys
 import time
 import urllib.parse
 from collections import deque
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from harness import START_SECONDS, cpu_seconds, log, wait_until
+from system_harness.client import Client
 
 # Tidemark and VictoriaMetrics defer snapshots and compactions by up to 10 s.
 QUIET_SECONDS = 11
@@ -62,9 +62,8 @@ def count_points(load: argparse.Namespace) -> int:
     """Counts one field's values in the time range of the load."""
 
     def get(path: str, **parameters: object) -> Any:
-        with closing(http.client.HTTPConnection(load.address, timeout=300)) as connection:
-            connection.request("GET", f"{path}?{urllib.parse.urlencode(parameters)}")
-            return json.load(connection.getresponse())
+        target = f"{path}?{urllib.parse.urlencode(parameters)}"
+        return json.loads(Client(load.address, timeout=300).exchange("GET", target)[1])
 
     measurement, field = COUNTED.get(load.kind, ("cpu", "usage_user"))
     if load.dialect == "victoria":

@@ -4,7 +4,6 @@ All data sets have the same tags and ten fields per line, so that they differ on
 """
 
 import argparse
-import http.client
 import itertools
 import json
 import os
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from harness import START_SECONDS, cpu_seconds
 from settle import SHORT_QUIET_SECONDS, settle
+from system_harness.client import Client
 
 HOSTS, LINES_PER_REQUEST, INTERVAL_SECONDS = 100, 10_000, 10
 TAGS = (
@@ -82,16 +82,14 @@ def lines(data: str, steps: int) -> Iterator[str]:
             yield f"system,hostname=host_{host},{TAGS} {template % next(values)} {timestamp}\n"
 
 
-def post(connection: http.client.HTTPConnection, path: str, body: bytes = b"") -> bytes:
+def post(connection: Client, path: str, body: bytes = b"") -> bytes:
     """Sends a request, and retries while the server responds with 503."""
     while True:
-        connection.request("POST", path, body)
-        response = connection.getresponse()
-        text = response.read()
-        if response.status in (200, 204):
+        status, text = connection.exchange("POST", path, body)
+        if status in (200, 204):
             return text
-        if response.status != 503:
-            sys.exit(f"{path} failed with status {response.status}: {text!r}")
+        if status != 503:
+            sys.exit(f"{path} failed with status {status}: {text!r}")
         time.sleep(0.1)
 
 
@@ -112,13 +110,13 @@ def main() -> None:
         # Keeps the file's writeback out of the measurement.
         os.fsync(source)
         bodies = list(iter(lambda: b"".join(itertools.islice(source, LINES_PER_REQUEST)), b""))
-    connection = http.client.HTTPConnection(options.address, timeout=120)
+    connection = Client(options.address, keep_alive=True)
     post(connection, "/query?q=CREATE+DATABASE+benchmark")
     before = cpu_seconds(options.pid)
     for body in bodies:
         post(connection, "/write?db=benchmark", body)
     # The next request reconnects, because the server may close an idle connection.
-    connection.close()
+    connection.disconnect()
     settle([options.pid], options.data_dir, SHORT_QUIET_SECONDS)
     seconds = cpu_seconds(options.pid) - before
     counts = json.loads(post(connection, "/query?db=benchmark&q=SELECT+count(*)+FROM+system"))

@@ -11,18 +11,16 @@ import argparse
 import json
 import os
 import random
-import subprocess
 import sys
 import time
-import urllib.parse
-import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
-from harness import GROUP_SECONDS, report_ratio
+from harness import GROUP_SECONDS, MeasuredServer, report_ratio
+from system_harness.client import NoResponse, query_path
+from system_harness.waiting import NotYet, retry
 
 SERIES = (1, 200)
 INTERVALS_S = (1, 10, 20, 300)
@@ -32,76 +30,42 @@ START_TIMEOUT_S = 120
 # The first request creates the shards, the index and the WAL. That is not a daily cost, so it is left out.
 WARM_UP_S = 15
 
-# Both servers read this file. influxd's monitor is on by default and would write more than most of these
-# senders.
-CONFIG = """\
-reporting-disabled = true
-bind-address = "127.0.0.1:{rpc_port}"
-[meta]
-dir = "{directory}/meta"
-[data]
-dir = "{directory}/data"
-wal-dir = "{directory}/wal"
-[monitor]
-store-enabled = false
-[http]
-bind-address = "127.0.0.1:{port}"
-log-enabled = false
-"""
 
-OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-@dataclass(frozen=True)
-class Server:
-    """A running server."""
-
-    pid: int
-    port: int
-
+class Server(MeasuredServer):
     def post(self, path: str, body: str) -> bytes:
-        """Sends a request and returns the response body. Raises OSError unless it succeeds."""
-        with OPENER.open(f"http://127.0.0.1:{self.port}{path}", body.encode(), timeout=60) as response:
-            return bytes(response.read())
+        """Sends a request and returns the response body. Raises OSError or NoResponse unless it succeeds."""
+        status, data = self.request(path, body.encode())
+        if status >= 300:
+            raise OSError(f"{path} failed with status {status}: {data[:500]!r}")
+        return data
 
     def query(self, statement: str) -> bytes:
         """Runs a statement and returns the JSON response."""
-        return self.post("/query?db=wear", urllib.parse.urlencode({"q": statement}))
-
-    def written_bytes(self) -> int:
-        """Returns the bytes that all threads of the process have sent to the disk."""
-        lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
-        return int(dict(line.split(": ") for line in lines)["write_bytes"])
+        return self.post(query_path(statement, db="wear"), "")
 
 
 @contextmanager
 def running(binary: str, directory: Path, port: int, cores: int) -> Iterator[Server]:
     """Starts a server in `directory`, creates the database, and stops the server afterwards."""
-    directory.mkdir(parents=True, exist_ok=True)
-    config = directory / "config"
-    config.write_text(CONFIG.format(directory=directory, port=port, rpc_port=port + 1))
+    server = Server(directory, port, port + 1)
+    server.environment = {"TIDEMARK_ENGINE_CORES": str(cores)}
     # A log file would count as disk writes.
-    process = subprocess.Popen(
-        [binary, "run", "-config", str(config)],
-        env={**os.environ, "TIDEMARK_ENGINE_CORES": str(cores)},
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
+    server.log_path = Path(os.devnull)
+
+    def create_database() -> None:
+        try:
+            server.query("CREATE DATABASE wear")
+        except (OSError, NoResponse) as error:
+            if not server.is_running():
+                sys.exit(f"{binary} did not start on port {port}: {error}")
+            raise NotYet(f"{binary} did not start on port {port}: {error}") from None
+
+    server.spawn(binary)
     try:
-        server = Server(process.pid, port)
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while True:
-            try:
-                server.query("CREATE DATABASE wear")
-                break
-            except OSError as error:
-                if process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"{binary} did not start on port {port}: {error}")
-                time.sleep(0.1)
+        retry(create_database, START_TIMEOUT_S, 0.1)
         yield server
     finally:
-        process.terminate()
-        process.wait()
+        server.stop()
 
 
 def write_first_group(binary: str, directory: Path, port: int, cores: int, series: int) -> None:
