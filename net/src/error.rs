@@ -30,7 +30,7 @@ impl fmt::Display for Error {
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::PoolFull { requested, limit } => {
-                // The client library parses this message in `src/client/error.rs`.
+                // The client library parses this message in `src/client/error_kind.rs`.
                 write!(f, "request buffer pool is full: need {requested} bytes, limit {limit} bytes")
             }
             Self::Gzip(message) => f.write_str(message),

@@ -45,7 +45,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs a command. It fails without an error if it finished, but has reported missing or corrupt data.
-fn execute(command: Command) -> Result<ExitCode, String> {
+fn execute(command: Command) -> Result<ExitCode, tidemark_tools::Error> {
     let is_complete = match command {
         Command::ClusterStatus(args) => return tidemark_tools::cluster::status(&args),
         Command::ClusterRepair(args) => return tidemark_tools::cluster::repair(&args),
@@ -54,8 +54,8 @@ fn execute(command: Command) -> Result<ExitCode, String> {
         Command::ClusterDecommission(args) => return tidemark_tools::cluster::decommission(&args),
         Command::ClusterRemove(args) => return tidemark_tools::cluster::remove(&args),
         Command::ClusterRecover(args) => tidemark_tools::cluster::recover(&args).map(|()| true),
-        Command::Run(args) => run(args).map(|()| true),
-        Command::Config(args) => print_config(&args).map(|()| true),
+        Command::Run(args) => run(args).map(|()| true).map_err(tidemark_tools::Error::other),
+        Command::Config(args) => print_config(&args).map(|()| true).map_err(tidemark_tools::Error::other),
         Command::Backup(args) => tidemark_tools::backup(&args),
         Command::BackupList(args) => tidemark_tools::list_snapshots(&args),
         Command::BackupVerify(args) => tidemark_tools::verify_backup(&args),

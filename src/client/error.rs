@@ -1,8 +1,10 @@
 //! The error type, and the classification of errors as retryable or permanent.
 
 use std::fmt;
-use std::io::ErrorKind;
+use std::io;
 use std::time::Duration;
+
+use crate::error_kind::{ErrorKind, dropped_points};
 
 /// An error from a write or a query.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,7 +44,9 @@ impl Error {
 
     /// Returns whether the server rejected the request for its size, so that smaller requests may succeed.
     pub(crate) fn is_too_large(&self) -> bool {
-        matches!(self, Self::Refused { status, message } if *status == 413 || exceeds_size_limit(message))
+        // The fields of `Refused` are public API, so it cannot store the kind.
+        let Self::Refused { status, message } = self else { return false };
+        *status == 413 || ErrorKind::of_message(message) == ErrorKind::TooLarge
     }
 
     /// Returns a retryable error that did not come from a response.
@@ -51,18 +55,27 @@ impl Error {
     }
 
     /// Classifies an error response. `text` is the server's error message.
-    pub(crate) fn from_response(status: u16, retry_after: Option<Duration>, text: String) -> Self {
+    pub(crate) fn from_response(
+        status: u16,
+        retry_after: Option<Duration>,
+        kind: ErrorKind,
+        text: String,
+    ) -> Self {
+        let is_permanent = matches!(
+            kind,
+            ErrorKind::DatabaseNotFound | ErrorKind::RetentionPolicyNotFound | ErrorKind::TooLarge
+        );
         let message = match text.is_empty() {
             true => format!("the server responded with status {status}"),
             false => text,
         };
         match status {
             501 | 505 => Self::Refused { status, message },
-            500.. if is_permanent(&message) => Self::Refused { status, message },
+            500.. if is_permanent => Self::Refused { status, message },
             // This includes a 5xx "partial write", which means that too few replicas acknowledged the write.
             408 | 429 | 500.. => Self::Unavailable { message, status: Some(status), retry_after },
-            400 if message.starts_with("partial write") => {
-                let dropped = message.rsplit_once("dropped=").and_then(|(_, count)| count.parse().ok());
+            400 if kind == ErrorKind::PartialWrite => {
+                let dropped = dropped_points(&message);
                 // Servers do not count lines that they cannot parse, so zero means that the number is
                 // unknown.
                 Self::Partial { message, dropped: dropped.filter(|count| *count > 0) }
@@ -70,34 +83,6 @@ impl Error {
             _ => Self::Refused { status, message },
         }
     }
-}
-
-/// Returns whether the message of a 5xx response describes an error that a retry cannot fix.
-///
-/// Only the start of the message is checked. After a "write failed:" prefix, the same words may come from a
-/// lagging replica, and a retry can then succeed.
-fn is_permanent(message: &str) -> bool {
-    message.starts_with("retention policy not found")
-        || message.starts_with("database not found")
-        || exceeds_size_limit(message)
-}
-
-/// Returns whether an error message says that the request is too large to ever succeed. Older Tidemark
-/// servers respond with 5xx instead of 413 if a body exceeds the WAL record limit or the whole request buffer
-/// pool.
-fn exceeds_size_limit(message: &str) -> bool {
-    let exceeds_body_pool = || {
-        let (requested, limit) = match message.strip_prefix("request buffer pool is full: need ") {
-            Some(sizes) => sizes.strip_suffix(" bytes")?.split_once(" bytes, limit ")?,
-            // Released servers use this older wording.
-            None => {
-                let sizes = message.strip_prefix("no room for ")?;
-                sizes.split_once(" bytes of a request body; the pool has ")?
-            }
-        };
-        Some(requested.parse::<u64>().ok()? > limit.parse().ok()?)
-    };
-    message.starts_with("journal record exceeded") || exceeds_body_pool() == Some(true)
 }
 
 impl fmt::Display for Error {
@@ -122,7 +107,7 @@ impl From<ureq::Error> for Error {
         use ureq::Error as E;
         match error {
             // The server does not support TLS, or its certificate is not trusted.
-            E::Io(error) if error.kind() == ErrorKind::InvalidData => Self::Invalid(error.to_string()),
+            E::Io(error) if error.kind() == io::ErrorKind::InvalidData => Self::Invalid(error.to_string()),
             E::Io(_) | E::Timeout(_) | E::HostNotFound | E::ConnectionFailed | E::Protocol(_) => {
                 Self::unavailable(error.to_string())
             }

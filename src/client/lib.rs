@@ -39,8 +39,11 @@ pub mod asynchronous;
 mod buffer;
 mod client;
 mod error;
+mod error_kind;
 mod failover;
 mod failures;
+#[doc(hidden)]
+pub mod internal;
 mod line;
 mod point;
 mod query;

@@ -12,6 +12,7 @@ use ureq::http::request::Builder;
 use ureq::http::{HeaderMap, Request};
 
 use crate::Error;
+use crate::error_kind::ErrorKind;
 
 /// Shorter bodies fit in a packet or two and are sent uncompressed.
 const GZIP_BYTES_MIN: usize = 1024;
@@ -174,5 +175,6 @@ pub(crate) fn parse_error_response(status: u16, headers: &HeaderMap, body: &[u8]
         Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
     };
     let seconds = headers.get("Retry-After").and_then(|value| value.to_str().ok()?.parse().ok());
-    Error::from_response(status, seconds.map(Duration::from_secs), text)
+    let kind = ErrorKind::of_response(status, headers, &String::from_utf8_lossy(body), &text);
+    Error::from_response(status, seconds.map(Duration::from_secs), kind, text)
 }

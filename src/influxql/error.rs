@@ -24,6 +24,8 @@ pub struct ParseError {
     /// The position of the token quoted in `found X, expected …`, and the length of `X` in bytes. `None` for
     /// other messages, and if `X` is punctuation or EOF, which cannot reveal a secret.
     quoted_token: Option<(Position, usize)>,
+    /// See [`ParseError::is_unexpected_end`].
+    is_unexpected_end: bool,
     /// See [`ParseError::valid_bytes`].
     pub(super) valid_bytes: usize,
 }
@@ -36,7 +38,11 @@ impl ParseError {
         let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
         let is_harmless = found.token == Token::End || !found.token.name().starts_with(char::is_alphabetic);
         let quoted_token = (!is_harmless).then_some((found.position, text.len()));
-        Self { quoted_token, ..Self::at(found.position, &message) }
+        Self {
+            quoted_token,
+            is_unexpected_end: found.token == Token::End,
+            ..Self::at(found.position, &message)
+        }
     }
 
     /// Redacts the token that the message quotes if `is_secret` returns true for its position.
@@ -54,12 +60,18 @@ impl ParseError {
         Self {
             message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1),
             quoted_token: None,
+            is_unexpected_end: false,
             valid_bytes: 0,
         }
     }
 
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: truncate_for_error(message.into()), quoted_token: None, valid_bytes: 0 }
+        Self {
+            message: truncate_for_error(message.into()),
+            quoted_token: None,
+            is_unexpected_end: false,
+            valid_bytes: 0,
+        }
     }
 
     /// Returns whether the message quotes the token at `position`.
@@ -70,6 +82,11 @@ impl ParseError {
     /// Returns the length of the prefix of a query that the parser accepted before this error.
     pub fn valid_bytes(&self) -> usize {
         self.valid_bytes
+    }
+
+    /// Returns whether the query ended where the parser expected another token.
+    pub fn is_unexpected_end(&self) -> bool {
+        self.is_unexpected_end
     }
 
     pub fn message(&self) -> &str {

@@ -1,6 +1,7 @@
 //! Parses comma-separated lists of server addresses.
 
 use super::connection::{Address, reject_embedded_password};
+use super::error::Result;
 
 /// Returns whether `text` has several addresses. A comma in a path is part of that path, unless a port or a
 /// scheme follows it.
@@ -12,7 +13,7 @@ pub(crate) fn is_list(text: &str) -> bool {
 }
 
 /// Parses one or more addresses. `ssl` and `port` apply to those without a scheme or a port.
-pub fn parse(text: &str, ssl: bool, port: u32) -> Result<Vec<Address>, String> {
+pub fn parse(text: &str, ssl: bool, port: u32) -> Result<Vec<Address>> {
     if !is_list(text) {
         return Ok(vec![Address::parse_with_port(text, ssl, port)?]);
     }
@@ -24,7 +25,7 @@ pub fn parse(text: &str, ssl: bool, port: u32) -> Result<Vec<Address>, String> {
     // `https://a,b` must not send the credentials to `b` unencrypted.
     let ssl = ssl || entries.clone().any(|entry| entry.starts_with("https://"));
     let parse_entry = |entry| match entry {
-        "" => Err(format!("the address list {text:?} has an empty entry")),
+        "" => Err(format!("the address list {text:?} has an empty entry").into()),
         _ => Address::parse_with_port(entry, ssl, port),
     };
     entries.map(parse_entry).collect()
@@ -47,7 +48,7 @@ mod tests {
         ] {
             let urls =
                 parse(text, false, 9).map(|list| Vec::from_iter(list.iter().map(Address::url)).join(" "));
-            assert_eq!(urls.unwrap_or_else(|error| error), expected);
+            assert_eq!(urls.unwrap_or_else(|error| error.to_string()), expected);
         }
     }
 }

@@ -5,6 +5,7 @@ use std::io::Write;
 use tidemark_influxql::quote_ident;
 
 use super::connection::QueryRequest;
+use super::error::Error;
 use super::format::Format;
 use super::query::{self, View};
 use super::response::{QueryResponse, value_to_string};
@@ -164,7 +165,7 @@ fn run_file(session: &mut Session, path: &str) -> Result {
     if session.script_depth >= SCRIPT_DEPTH_MAX {
         return session.fail("scripts are nested too deeply; check for a script that includes itself");
     }
-    let contents = std::fs::read(path).map_err(|error| error.to_string()).and_then(text::decode);
+    let contents = std::fs::read(path).map_err(Error::other).and_then(text::decode);
     let text = match contents {
         Ok(text) => text,
         Err(error) => return session.fail(&format!("failed to read script {path}: {error}")),

@@ -16,7 +16,7 @@ use super::{backslash, editor, words};
 pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     let lower = line.trim().to_lowercase();
     let Some(first) = lower.split_whitespace().next() else {
-        return Err(ShellError::Statement("empty input".to_owned()));
+        return Err(ShellError::Statement("empty input".into()));
     };
     if first.starts_with('\\') {
         return backslash::run(session, line.trim());
@@ -169,7 +169,7 @@ fn reject_setting(session: &Session, message: &str) -> Result {
 /// Fails if `TIDEMARK_SHELL_STRICT` is 1. Otherwise a script continues with the old setting, as in `influx`.
 fn stop_if_strict() -> Result {
     if std::env::var_os("TIDEMARK_SHELL_STRICT").is_some_and(|value| value == "1") {
-        return Err(ShellError::Statement("failed to change a setting".to_owned()));
+        return Err(ShellError::Statement("failed to change a setting".into()));
     }
     Ok(())
 }

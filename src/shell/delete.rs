@@ -12,6 +12,7 @@ use tidemark_influxql::{Parameters, PointQuery, parse_query, quote_ident, quote_
 
 use super::connection::{Connection, QueryRequest};
 use super::editor;
+use super::error::{Error, Result};
 use super::format::escape_controls;
 use super::response::{Series, value_to_string};
 use super::session::{self, Session};
@@ -48,7 +49,7 @@ pub(crate) fn run(session: &Session, argument: &str) -> session::Result {
     session.interrupt.clear();
     let plan = match Plan::new(session, text) {
         Ok(plan) => plan,
-        Err(reason) => return refuse(&reason),
+        Err(reason) => return refuse(reason.message()),
     };
     let count = plan.deletes.len();
     if count == 0 {
@@ -75,14 +76,14 @@ pub(crate) fn run(session: &Session, argument: &str) -> session::Result {
     match Plan::new(session, text) {
         Ok(current) if plan.deletes.iter().all(|delete| current.deletes.contains(delete)) => {}
         Ok(_) => return refuse("the rows changed during the review; try again"),
-        Err(reason) => return refuse(&reason),
+        Err(reason) => return refuse(reason.message()),
     }
     plan.execute(session)
 }
 
 impl Plan {
-    fn new(session: &Session, text: &str) -> Result<Self, String> {
-        let parsed = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
+    fn new(session: &Session, text: &str) -> Result<Self> {
+        let parsed = parse_query(text, &Parameters::new()).map_err(Error::other)?;
         let query = PointQuery::new(&parsed.statements)?;
         let database = query.database.unwrap_or_else(|| session.settings.database.clone());
         let inherited =
@@ -94,7 +95,7 @@ impl Plan {
         let selected = rows(&scope.query(text, POINTS_MAX)?).count();
         let found = scope.query(&query.text, POINTS_MAX)?;
         if rows(&found).count() != selected {
-            return Err("the rows changed while they were read; try again".to_owned());
+            return Err("the rows changed while they were read; try again".into());
         }
         let keys = scope.tag_keys(&from, &found)?;
         let deletes = rows(&found).map(|(series, row)| Delete::new(&from, &keys, series, row));
@@ -122,7 +123,7 @@ impl Plan {
                 return session.fail(&format!("interrupted after deleting {done} of {total}"));
             }
             if let Err(error) = scope.query(statement, usize::MAX) {
-                let error = escape_controls(&error);
+                let error = escape_controls(error.message());
                 return session.fail(&format!("deleted {done} of {total}, then {statement} failed: {error}"));
             }
         }
@@ -131,7 +132,7 @@ impl Plan {
 }
 
 impl Delete {
-    fn new(from: &str, keys: &BTreeSet<String>, series: &Series, row: &[Value]) -> Result<Self, String> {
+    fn new(from: &str, keys: &BTreeSet<String>, series: &Series, row: &[Value]) -> Result<Self> {
         let mut terms = Vec::new();
         for key in keys {
             let value = series.tags.get(key).map(value_to_string).unwrap_or_default();
@@ -156,7 +157,7 @@ struct Scope<'a> {
 
 impl Scope<'_> {
     /// Returns the whole result. Fails on a warning, which may mean that rows are missing.
-    fn query(&self, text: &str, rows_max: usize) -> Result<Vec<Series>, String> {
+    fn query(&self, text: &str, rows_max: usize) -> Result<Vec<Series>> {
         let request = QueryRequest {
             text: text.to_owned(),
             database: self.database.to_owned(),
@@ -167,15 +168,17 @@ impl Scope<'_> {
             ..QueryRequest::default()
         };
         let (mut series, mut row_count) = (Vec::new(), 0);
-        for chunk in self.connection.query(&request).map_err(|error| error.to_string())? {
-            let chunk = chunk.map_err(|error| error.to_string())?;
+        for chunk in self.connection.query(&request)? {
+            let chunk = chunk?;
             let warning = chunk.results.iter().find_map(|result| result.messages.first());
             if let Some(problem) = chunk.first_error().or(warning.map(|warning| warning.text.as_str())) {
-                return Err(problem.to_owned());
+                return Err(Error::from_query_result(problem));
             }
             row_count += chunk.rows().count();
             if row_count > rows_max {
-                return Err(format!("the query has more than {rows_max} rows; narrow its WHERE clause"));
+                return Err(
+                    format!("the query has more than {rows_max} rows; narrow its WHERE clause").into()
+                );
             }
             series.extend(chunk.results.into_iter().flat_map(|result| result.series));
         }
@@ -183,21 +186,21 @@ impl Scope<'_> {
     }
 
     /// Returns the first column of a result.
-    fn names(&self, text: &str) -> Result<BTreeSet<String>, String> {
+    fn names(&self, text: &str) -> Result<BTreeSet<String>> {
         Ok(rows(&self.query(text, usize::MAX)?)
             .filter_map(|(_, row)| row.first().map(value_to_string))
             .collect())
     }
 
     /// Returns the tag keys that a statement must name to match one series of `found`.
-    fn tag_keys(&self, from: &str, found: &[Series]) -> Result<BTreeSet<String>, String> {
+    fn tag_keys(&self, from: &str, found: &[Series]) -> Result<BTreeSet<String>> {
         let mut keys = self.names(&format!("SHOW TAG KEYS FROM {from}"))?;
         keys.extend(found.iter().flat_map(|series| series.tags.keys().cloned()));
         for key in &keys {
             check_spelling(key)?;
             // In a condition, these mean the measurement and the timestamp, even with a cast.
             if key == "_name" || key.eq_ignore_ascii_case("time") {
-                return Err(format!("DELETE cannot match a tag named {key}"));
+                return Err(format!("DELETE cannot match a tag named {key}").into());
             }
         }
         // The keys are those of all policies, and DELETE refuses one that is only a field in this policy.
@@ -214,7 +217,7 @@ impl Scope<'_> {
     }
 
     /// Replaces an empty policy with the default one, and returns whether the policy has several replicas.
-    fn resolve_policy(&mut self) -> Result<bool, String> {
+    fn resolve_policy(&mut self) -> Result<bool> {
         let policies = self.query("SHOW RETENTION POLICIES", usize::MAX)?;
         for (series, row) in rows(&policies) {
             let cell = |name| {
@@ -227,16 +230,16 @@ impl Scope<'_> {
             }
         }
         Err(match self.policy.as_str() {
-            "" => format!("database {} has no default retention policy", self.database),
-            name => format!("retention policy not found: {name}"),
+            "" => format!("database {} has no default retention policy", self.database).into(),
+            name => format!("retention policy not found: {name}").into(),
         })
     }
 }
 
 /// Refuses text that may name another series: responses replace invalid UTF-8, and the parser replaces `\r`.
-fn check_spelling(text: &str) -> Result<(), String> {
+fn check_spelling(text: &str) -> Result<()> {
     match text.contains(|char: char| char == char::REPLACEMENT_CHARACTER || char.is_control()) {
-        true => Err(format!("a name has invalid UTF-8 or a control character: {text}")),
+        true => Err(format!("a name has invalid UTF-8 or a control character: {text}").into()),
         false => Ok(()),
     }
 }

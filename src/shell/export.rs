@@ -16,12 +16,11 @@ use tidemark_cli::{errln, outln};
 use tidemark_influxql::quote_ident;
 
 use super::connection::{Connection, QueryRequest};
+use super::error::{Error, Result};
 use super::export_file::ExportFile;
 use super::format::{Schema, put_row};
 use super::response::{Series, value_to_string};
 use super::session::Session;
-
-type Result<T = ()> = std::result::Result<T, String>;
 
 /// Number of rows to request per response chunk.
 const CHUNK_ROWS: u64 = 10_000;
@@ -93,11 +92,11 @@ fn finish(file: ExportFile, problems: &[String], totals: &str) -> Result {
         true => errln!("{totals}"),
         false => outln!("{totals}"),
     }
-    if problems.is_empty() { Ok(()) } else { Err("the export may be incomplete".to_owned()) }
+    if problems.is_empty() { Ok(()) } else { Err("the export may be incomplete".into()) }
 }
 
-fn write_error(error: io::Error) -> String {
-    format!("failed to write the export: {error}")
+fn write_error(error: io::Error) -> Error {
+    Error::other(error).context("failed to write the export")
 }
 
 /// The server that is being exported.
@@ -119,10 +118,12 @@ impl Server<'_> {
             ..QueryRequest::default()
         };
         let mut is_complete = false;
-        for response in self.connection.query(&request).map_err(|error| format!("{statement}: {error}"))? {
-            let response = response.map_err(|error| format!("{statement}: {error}"))?;
+        for response in
+            self.connection.query(&request).map_err(|error| Error::from(error).context(statement))?
+        {
+            let response = response.map_err(|error| Error::from(error).context(statement))?;
             if let Some(error) = response.first_error() {
-                return Err(format!("{statement}: {error}"));
+                return Err(Error::from_query_result(error).context(statement));
             }
             for result in response.results {
                 is_complete = !result.partial && !result.series.last().is_some_and(|series| series.partial);
@@ -134,7 +135,7 @@ impl Server<'_> {
         if is_complete {
             Ok(())
         } else {
-            Err(format!("{statement}: the server sent only part of the result"))
+            Err(format!("{statement}: the server sent only part of the result").into())
         }
     }
 
@@ -258,7 +259,7 @@ fn export_policy(
 /// Returns a `WHERE` clause, with a leading space, for each shard group of a retention policy.
 fn shard_group_conditions(server: &mut Server<'_>, policy: &PolicyRef) -> Result<Vec<String>> {
     let groups = server.rows("SHOW SHARD GROUPS").map_err(|error| {
-        format!("exporting a field that has more than one type requires admin privileges: {error}")
+        error.context("exporting a field that has more than one type requires admin privileges")
     })?;
     let groups = groups.iter().filter(|row| row.text(1) == policy.database && row.text(2) == policy.name);
     Ok(groups.map(|row| format!(" WHERE time >= '{}' AND time < '{}'", row.text(3), row.text(4))).collect())
@@ -328,7 +329,11 @@ impl Measurement<'_> {
                 Some("integer") => 'i',
                 Some("unsigned") => 'u',
                 Some("float" | "string" | "boolean") => continue,
-                _ => return Err(format!("failed to find the type of the field {column} of {}", self.from)),
+                _ => {
+                    return Err(
+                        format!("failed to find the type of the field {column} of {}", self.from).into()
+                    );
+                }
             };
             schema.integer_suffixes.insert(column.clone(), suffix);
         }

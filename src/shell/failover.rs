@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::connection::{Connection, PROBE_TIMEOUT, RequestError, VERSION_HEADER};
+use super::error::{Error, ErrorKind};
 use super::resend::Resend;
 
 /// The result of a probe, from the worst to the best.
@@ -168,12 +169,14 @@ impl Connection {
 
     fn explain_unknown_outcome(&self, index: usize, mut failure: RequestError) -> RequestError {
         let risk = if is_hang(&failure) { "may still execute it" } else { "may have executed it" };
-        if let RequestError::Unreachable(message)
-        | RequestError::Hung(message)
-        | RequestError::Rejected { message, .. } = &mut failure
-        {
-            let url = self.node(index).target().address.url();
-            *message = format!("{message}; the request was not resent, because {url} {risk}");
+        let url = self.node(index).target().address.url();
+        let advice = format!("the request was not resent, because {url} {risk}");
+        match &mut failure {
+            RequestError::Unreachable(cause) => *cause = cause.clone().advice(advice),
+            RequestError::Hung(message) | RequestError::Rejected { message, .. } => {
+                *message = format!("{message}; {advice}");
+            }
+            RequestError::Interrupted | RequestError::NoNode(_) => {}
         }
         failure
     }
@@ -182,6 +185,16 @@ impl Connection {
     /// temporary if any of the failures is.
     fn combine_failures(&self, failures: Vec<(usize, RequestError)>) -> RequestError {
         let is_any_temporary = failures.iter().any(|(_, failure)| is_temporary(failure));
+        // A bad certificate is permanent, so it does not describe a list in which another node may recover.
+        let kinds = [
+            ErrorKind::BadCertificate,
+            ErrorKind::TlsUnsupported,
+            ErrorKind::ConnectionRefused,
+            ErrorKind::UnknownHost,
+        ];
+        let kind = (kinds.into_iter())
+            .filter(|kind| !is_any_temporary || *kind != ErrorKind::BadCertificate)
+            .find(|kind| failures.iter().any(|(_, failure)| failure.kind() == *kind));
         let mut reasons = Vec::new();
         for (index, failure) in failures {
             if matches!(failure, RequestError::Rejected { .. }) && is_temporary(&failure) == is_any_temporary
@@ -197,7 +210,8 @@ impl Connection {
             });
         }
         let message = format!("no node is available ({})", reasons.join("; "));
-        if is_any_temporary { RequestError::NoNode(message) } else { RequestError::Unreachable(message) }
+        let error = Error::new(kind.unwrap_or(ErrorKind::Other), message);
+        if is_any_temporary { RequestError::NoNode(error) } else { RequestError::Unreachable(error) }
     }
 }
 

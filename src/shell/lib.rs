@@ -18,6 +18,7 @@ mod completion;
 pub mod connection;
 mod delete;
 mod editor;
+pub mod error;
 pub mod export;
 pub mod export_file;
 mod failover;
@@ -104,7 +105,7 @@ fn print(text: &str) {
 }
 
 fn run_with_flags(mut flags: Flags) -> session::Result {
-    let fail = |text: String| Err(ShellError::Statement(text));
+    let fail = |text: String| Err(ShellError::Statement(text.into()));
     if !flags.newdb.is_empty() && (!flags.import || !flags.execute.is_empty()) {
         return fail("-newdb applies only to -import".to_owned());
     }
@@ -138,10 +139,10 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
         return script::run_lines(&mut session, &flags.execute);
     }
     if flags.import {
-        return import::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
+        return import::run(&session, &flags).map_err(|error| ShellError::Statement(error.context("ERROR")));
     }
     if flags.export {
-        return export::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
+        return export::run(&session, &flags).map_err(|error| ShellError::Statement(error.context("ERROR")));
     }
     if !has_terminal {
         let mut bytes = Vec::new();

@@ -1,5 +1,7 @@
 //! Parses the arguments of `use` and `insert into` the way `influx` does.
 
+use super::error::Result;
+
 /// Parses `db` or `db.rp`, where either name may be double-quoted. Returns `None` if there are more than two
 /// parts.
 pub(crate) fn parse_database_and_policy(text: &str) -> Option<(String, String)> {
@@ -30,10 +32,10 @@ pub(crate) struct Insert<'a> {
 
 /// Parses `insert [into [db.]rp] line`. As in `influx`, the name after `into` is a retention policy only if a
 /// space follows it.
-pub(crate) fn insert(text: &str) -> Result<Insert<'_>, String> {
+pub(crate) fn insert(text: &str) -> Result<Insert<'_>> {
     let (word, rest) = split_identifier(text);
     if !word.eq_ignore_ascii_case("insert") {
-        return Err(format!("found {word}, expected INSERT"));
+        return Err(format!("found {word}, expected INSERT").into());
     }
     let (word, after) = split_identifier(rest);
     if !word.eq_ignore_ascii_case("into") {
@@ -101,6 +103,6 @@ mod tests {
         check("insert into db.rp cpu v=1", Some("db"), Some("rp"), "cpu v=1");
         check("insert into \"d b\".\"r.p\" cpu v=1", Some("d b"), Some("r.p"), "cpu v=1");
         check("insert into,h=a v=1", None, None, ",h=a v=1");
-        assert_eq!(insert("x y").unwrap_err(), "found x, expected INSERT");
+        assert_eq!(insert("x y").unwrap_err().message(), "found x, expected INSERT");
     }
 }

@@ -254,7 +254,7 @@ fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {
         session.print_line("Warning: It is possible this error is due to not setting a database.")?;
         session.print_line("Please set a database with the command \"use <database>\".")?;
     }
-    Err(ShellError::Statement(error))
+    Err(ShellError::Statement(error.into()))
 }
 
 /// Clears the completion cache after a statement that may change the schema.

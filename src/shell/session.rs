@@ -7,6 +7,7 @@ use tidemark_cli::shell::Flags;
 use super::address_list;
 use super::catalog::Catalog;
 use super::connection::{Address, Connection, DEFAULT_PORT, RequestError, Target};
+use super::error::Error;
 use super::format::Format;
 use super::interrupt::Interrupt;
 use super::output::Output;
@@ -18,7 +19,7 @@ pub(crate) enum ShellError {
     /// Writing the output failed.
     Output(io::Error),
     /// A statement or command failed, which aborts a script. Interactive users have already seen the error.
-    Statement(String),
+    Statement(Error),
     /// The user wants to exit.
     Quit,
 }
@@ -29,7 +30,7 @@ impl From<io::Error> for ShellError {
     }
 }
 
-pub(crate) type Result<T = ()> = std::result::Result<T, ShellError>;
+pub(crate) type Result<T = (), E = ShellError> = std::result::Result<T, E>;
 
 /// Session options, most of which the `settings` command prints.
 #[derive(Debug, Clone)]
@@ -78,7 +79,7 @@ pub(crate) const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "
 
 impl Session {
     /// Connects to the server. On failure, returns the message to print before exiting.
-    pub(crate) fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
+    pub(crate) fn start(flags: &Flags, is_interactive: bool) -> Result<Self, Error> {
         super::connection::reject_embedded_password(&flags.host)?;
         let interrupt = Interrupt::default();
         let output = Output::new();
@@ -139,7 +140,7 @@ impl Session {
             "" => self.connection.targets().map(|target| target.address.clone()).collect(),
             address => match address_list::parse(address, self.ssl, DEFAULT_PORT) {
                 Ok(addresses) => addresses,
-                Err(error) => return self.fail(&error),
+                Err(error) => return self.fail(error.message()),
             },
         };
         let targets = addresses.into_iter().map(|address| Target { address, unix: None, ..target.clone() });
@@ -176,12 +177,12 @@ impl Session {
         if self.is_interactive {
             self.print_line(&format!("ERR: {error}"))?;
         }
-        Err(ShellError::Statement(error.to_owned()))
+        Err(ShellError::Statement(error.into()))
     }
 }
 
 /// Returns the addresses in `-host`. `-ssl`, `-port` and `-path-prefix` supply the parts that they omit.
-fn addresses(flags: &Flags) -> std::result::Result<Vec<Address>, String> {
+fn addresses(flags: &Flags) -> Result<Vec<Address>, Error> {
     let path_prefix = flags.path_prefix.trim_matches('/').to_owned();
     let is_list = address_list::is_list(&flags.host);
     // A bare IPv6 address has at least two colons.
@@ -189,7 +190,7 @@ fn addresses(flags: &Flags) -> std::result::Result<Vec<Address>, String> {
         return Ok(vec![Address { ssl: flags.ssl, host: flags.host.clone(), port: flags.port, path_prefix }]);
     }
     if is_list && !flags.socket.is_empty() {
-        return Err("-socket cannot be combined with several addresses in -host".to_owned());
+        return Err("-socket cannot be combined with several addresses in -host".into());
     }
     let mut addresses = address_list::parse(&flags.host, flags.ssl, flags.port)?;
     for address in addresses.iter_mut().filter(|address| address.path_prefix.is_empty()) {

@@ -1,10 +1,12 @@
 //! Client-side analysis of InfluxQL: detects incomplete statements, splits scripts, adds the session's
 //! database and retention policy to `FROM` clauses, and locates errors.
 
+use tidemark_client::internal::syntax_error_position;
 use tidemark_influxql::spans::{SpanKind, spans};
 use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
 use tidemark_line_protocol::LineEndScanner;
 
+use super::error::{Error, Result};
 use super::words;
 
 /// Whether input is ready to be sent.
@@ -26,7 +28,7 @@ pub(crate) fn completeness(text: &str) -> Completeness {
     match parse_query(text, &Parameters::new()) {
         Ok(_) => Completeness::Complete,
         Err(_) if last.kind == SpanKind::Semicolon => Completeness::Invalid,
-        Err(error) if error.message().starts_with("found EOF") => Completeness::Unfinished,
+        Err(error) if error.is_unexpected_end() => Completeness::Unfinished,
         // An unterminated block comment.
         Err(_) if spans.last().is_some_and(|span| text[span.range.clone()].starts_with("/*")) => {
             Completeness::Unfinished
@@ -38,8 +40,8 @@ pub(crate) fn completeness(text: &str) -> Completeness {
 /// Adds the session's database and retention policy to every `SELECT` source that omits them, as `influx`
 /// does when a retention policy is selected. Other statements are left as typed, because formatting them
 /// would redact passwords. Fails with the parse error if the text is invalid.
-pub(crate) fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
-    parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
+pub(crate) fn qualify_sources(text: &str, database: &str, retention_policy: &str) -> Result<String> {
+    parse_query(text, &Parameters::new()).map_err(Error::other)?;
     let mut parts = Vec::new();
     for part in split(text) {
         match parse_query(part, &Parameters::new()).map(|query| query.statements) {
@@ -84,11 +86,9 @@ fn qualify(select: &mut SelectStatement, database: &str, retention_policy: &str)
 /// Returns the offending line with a caret under the error, if the message ends with a position such as `at
 /// line 1, char 8`.
 pub(crate) fn caret(text: &str, error: &str) -> Option<String> {
-    let position = &error[error.rfind(" at line ")? + 9..];
-    let (line, char) = position.split_once(", char ")?;
-    let line = text.lines().nth(line.parse::<usize>().ok()?.checked_sub(1)?)?;
-    let digits = char.trim_end_matches(|char: char| !char.is_ascii_digit());
-    let at = digits.parse::<usize>().ok()?.saturating_sub(1).min(line.chars().count());
+    let (line, char) = syntax_error_position(error)?;
+    let line = text.lines().nth(line.checked_sub(1)?)?;
+    let at = char.saturating_sub(1).min(line.chars().count());
     // Preserve tabs, so that the caret lines up with the character.
     let indent: String = line.chars().take(at).map(|char| if char == '\t' { '\t' } else { ' ' }).collect();
     Some(format!("{line}\n{indent}^"))

@@ -7,16 +7,16 @@ use std::io::{self, Read};
 
 use tidemark_line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, detect_utf16};
 
+use super::error::{Error, Result};
+
 /// Number of input bytes to transcode at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Decodes the contents of a script file.
-pub(crate) fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
+pub(crate) fn decode(mut bytes: Vec<u8>) -> Result<String> {
     if let Some(order) = detect_utf16(&bytes) {
         let mut text = Vec::new();
-        Utf16Reader::new(bytes.as_slice(), order)
-            .read_to_end(&mut text)
-            .map_err(|error| error.to_string())?;
+        Utf16Reader::new(bytes.as_slice(), order).read_to_end(&mut text).map_err(Error::other)?;
         bytes = text;
     }
     if bytes.starts_with(BYTE_ORDER_MARK) {
@@ -32,7 +32,7 @@ pub(crate) fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
         let start = bytes[..at].iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
         let end =
             bytes[at..].iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |length| at + length);
-        invalid_utf8_message(number as u64, &bytes[start..end])
+        invalid_utf8_message(number as u64, &bytes[start..end]).into()
     })
 }
 
@@ -126,13 +126,13 @@ mod tests {
             assert_eq!(decode(utf16_bytes(&format!("\u{feff}{text}"), order)).as_ref(), Ok(&text));
             let mut truncated = utf16_bytes("use d", order);
             truncated.pop();
-            assert!(decode(truncated).unwrap_err().contains("truncated"));
+            assert!(decode(truncated).unwrap_err().message().contains("truncated"));
         }
     }
 
     #[test]
     fn invalid_utf8_is_reported_with_its_line_number() {
-        let error = decode(b"use d\r\nselect Z\xfcrich\r\n".to_vec()).unwrap_err();
+        let error = decode(b"use d\r\nselect Z\xfcrich\r\n".to_vec()).unwrap_err().to_string();
         assert!(error.starts_with("line 2 is not UTF-8: \"select Z\u{fffd}rich\"; convert"), "{error}");
     }
 }

@@ -41,15 +41,21 @@ pub use import::import_influxdb;
 pub use inspect::inspect;
 pub use repository::verify::verify_backup;
 pub use restore::restore;
-
-/// Errors are messages for the operator.
-type Result<T, E = String> = std::result::Result<T, E>;
+pub use tidemark_shell::error::Error;
+use tidemark_shell::error::{ErrorKind, Result};
 
 /// Returns a function that formats an error as `failed to {operation} {path}: {error}`.
-fn failed_to<E: std::fmt::Display>(operation: &'static str, path: &std::path::Path) -> impl Fn(E) -> String {
-    move |error| format!("failed to {operation} {}: {error}", path.display())
+fn failed_to<E: std::fmt::Display>(operation: &'static str, path: &std::path::Path) -> impl Fn(E) -> Error {
+    move |error| Error::other(error).context(format!("failed to {operation} {}", path.display()))
 }
 
-fn to_message(error: tidemark_engine::Error) -> String {
-    error.to_string()
+/// Converts an error of the storage engine, with its kind.
+fn engine_error(error: tidemark_engine::Error) -> Error {
+    let kind = match error {
+        tidemark_engine::Error::Corrupted { .. } => ErrorKind::Corrupt,
+        tidemark_engine::Error::DiskFull { .. } => ErrorKind::DiskFull,
+        tidemark_engine::Error::ReadOnly { .. } => ErrorKind::ReadOnly,
+        _ => ErrorKind::Other,
+    };
+    Error::new(kind, error)
 }

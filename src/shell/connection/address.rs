@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::error::Result;
+
 /// The HTTP port of an address that has none.
 pub const DEFAULT_PORT: u32 = 8086;
 
@@ -18,11 +20,11 @@ pub struct Address {
 impl Address {
     /// Parses `host`, `host:port` or `[v6]:port`, with an optional `http://` or `https://` scheme and an
     /// optional path.
-    pub fn parse(text: &str, ssl: bool) -> Result<Self, String> {
+    pub fn parse(text: &str, ssl: bool) -> Result<Self> {
         Self::parse_with_port(text, ssl, DEFAULT_PORT)
     }
 
-    pub(crate) fn parse_with_port(text: &str, ssl: bool, default_port: u32) -> Result<Self, String> {
+    pub(crate) fn parse_with_port(text: &str, ssl: bool, default_port: u32) -> Result<Self> {
         let (ssl, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (_, Some(rest)) => (false, rest),
@@ -60,11 +62,11 @@ impl Address {
 }
 
 /// Fails if an address has the form `user:password@host`, because later errors quote the address.
-pub(crate) fn reject_embedded_password(address: &str) -> Result<(), String> {
+pub(crate) fn reject_embedded_password(address: &str) -> Result<()> {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
     match authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
-        true => Err("an address cannot contain a password: use -username and -password".to_owned()),
+        true => Err("an address cannot contain a password: use -username and -password".into()),
         false => Ok(()),
     }
 }

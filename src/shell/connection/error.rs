@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use ureq::http::Response;
 
+use crate::error::{Error, ErrorKind};
 use crate::response::QueryResponse;
 
 /// Maximum number of bytes to read from an error response.
 pub(super) const ERROR_BYTES_MAX: u64 = 64 << 10;
-
-/// How rustls begins the message for a certificate that fails verification.
-const BAD_CERTIFICATE: &str = "invalid peer certificate";
 
 /// The reason why a request failed.
 #[derive(Debug)]
@@ -19,20 +17,33 @@ pub enum RequestError {
     /// The user pressed Ctrl-C.
     Interrupted,
     /// The server was unreachable, the connection was lost, or the response was malformed.
-    Unreachable(String),
+    Unreachable(Error),
     /// The request was abandoned at a hung node, which may execute it when it resumes.
     Hung(String),
     /// Each of several addresses has failed, at least one of them temporarily. A write that cannot be
     /// resent has not been executed.
-    NoNode(String),
+    NoNode(Error),
     /// The server returned an error status. `body` is the raw response body.
-    Rejected { status: u16, message: String, body: String, retry_after: Option<Duration> },
+    Rejected { status: u16, kind: ErrorKind, message: String, body: String, retry_after: Option<Duration> },
 }
 
 impl RequestError {
+    /// Returns the rejection for an error that was found in a response without an error document.
+    pub(super) fn rejected(status: u16, error: &Error, body: String) -> Self {
+        Self::Rejected { status, kind: error.kind(), message: error.to_string(), body, retry_after: None }
+    }
+
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Interrupted | Self::Hung(_) => ErrorKind::Other,
+            Self::Unreachable(cause) | Self::NoNode(cause) => cause.kind(),
+            Self::Rejected { kind, .. } => *kind,
+        }
+    }
+
     /// Returns whether the server's TLS certificate failed verification.
     pub fn is_bad_certificate(&self) -> bool {
-        matches!(self, Self::Unreachable(cause) if cause.contains(BAD_CERTIFICATE))
+        self.kind() == ErrorKind::BadCertificate
     }
 
     /// Returns whether the failure points to a wrong address, certificate, login or request.
@@ -45,12 +56,32 @@ impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Interrupted => f.write_str("aborted by user"),
-            Self::Unreachable(message)
-            | Self::Hung(message)
-            | Self::NoNode(message)
-            | Self::Rejected { message, .. } => f.write_str(message),
+            Self::Unreachable(cause) | Self::NoNode(cause) => f.write_str(cause.message()),
+            Self::Hung(message) | Self::Rejected { message, .. } => f.write_str(message),
         }
     }
+}
+
+impl From<&RequestError> for Error {
+    fn from(failure: &RequestError) -> Self {
+        Self::new(failure.kind(), failure)
+    }
+}
+
+impl From<RequestError> for Error {
+    fn from(failure: RequestError) -> Self {
+        Self::from(&failure)
+    }
+}
+
+/// Converts the failure of a socket or of its TLS session.
+pub(super) fn connection_failure(error: &std::io::Error) -> RequestError {
+    let kind = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => ErrorKind::BadCertificate,
+        Some(rustls::Error::InvalidMessage(_)) => ErrorKind::TlsUnsupported,
+        _ => ErrorKind::of_io_error(error),
+    };
+    RequestError::Unreachable(Error::new(kind, error))
 }
 
 /// Converts an error response.
@@ -66,8 +97,11 @@ pub(super) fn rejection_within(response: Response<ureq::Body>, bytes_max: u64) -
         .get("retry-after")
         .and_then(|value| value.to_str().ok()?.parse().ok())
         .map(Duration::from_secs);
+    let headers = response.headers().clone();
     let body = read_error_body(response, bytes_max);
-    RequestError::Rejected { status, message: error_message(&body), body, retry_after }
+    let message = error_message(&body);
+    let kind = ErrorKind::of_response(status, &headers, &body, &message);
+    RequestError::Rejected { status, kind, message, body, retry_after }
 }
 
 /// Reads the body of an error response, up to `bytes_max`.

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use super::error::RequestError;
+use crate::error::{Error, Result};
 
 /// A cell of a response is inside 7 lists.
 const DEPTH_MAX: u32 = 8;
@@ -76,11 +77,10 @@ impl Node {
 pub(super) fn read_series(
     status: u16,
     body: impl Read,
-    mut visit: impl FnMut(&Node) -> Result<(), String>,
+    mut visit: impl FnMut(&Node) -> Result<()>,
 ) -> Result<(), RequestError> {
-    let rejected =
-        |message| RequestError::Rejected { status, message, body: String::new(), retry_after: None };
-    let lost = |error| RequestError::Unreachable(format!("failed to read the response: {error}"));
+    let rejected = |error: Error| RequestError::rejected(status, &error, String::new());
+    let lost = |error| RequestError::Unreachable(format!("failed to read the response: {error}").into());
     let is_partial = |node: &Node| matches!(node.get("partial"), Node::Boolean(true));
     let (mut body, mut is_complete) = (BufReader::new(body), false);
     while !body.fill_buf().map_err(lost)?.is_empty() {
@@ -90,13 +90,13 @@ pub(super) fn read_series(
         let error = Some(result.get("error").text()).filter(|text| !text.is_empty());
         let warning = result.get("messages").items().first().map(|message| message.get("text").text());
         if let Some(problem) = error.or(warning) {
-            return Err(rejected(problem));
+            return Err(rejected(Error::from_query_result(&problem)));
         }
         let series = result.get("series").items();
         series.iter().try_for_each(&mut visit).map_err(rejected)?;
         is_complete = results.len() == 1 && !is_partial(result) && !series.last().is_some_and(is_partial);
     }
-    if is_complete && status == 200 { Ok(()) } else { Err(rejected("the response is incomplete".to_owned())) }
+    if is_complete && status == 200 { Ok(()) } else { Err(rejected("the response is incomplete".into())) }
 }
 
 fn number(input: &mut impl Read, bytes: usize) -> io::Result<u64> {

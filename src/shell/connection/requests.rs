@@ -10,9 +10,10 @@ use ureq::http::Response;
 
 use super::Connection;
 use super::endpoint::Endpoint;
-use super::error::{RequestError, rejection, rejection_within};
+use super::error::{RequestError, connection_failure, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
+use crate::error::{Error, Result};
 use crate::failover;
 use crate::resend::Resend;
 use crate::response::QueryResponse;
@@ -120,7 +121,7 @@ impl Connection {
         &self,
         text: &str,
         chunk_rows: u64,
-        visit: impl FnMut(&Node) -> Result<(), String>,
+        visit: impl FnMut(&Node) -> Result<()>,
     ) -> Result<(), RequestError> {
         let (body, chunk_size) = (format!("q={}", percent_encode(text)), chunk_rows.to_string());
         let parameters = [("epoch", "ns"), ("chunked", "true"), ("chunk_size", &chunk_size)];
@@ -196,7 +197,7 @@ impl Connection {
             let length = response.body().content_length().unwrap_or(0);
             let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
             let read = response.into_body().into_reader().read_to_end(&mut bytes);
-            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
+            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(Error::other(error)))
         };
         self.with_failover(|| Resend::Always, exchange)
     }
@@ -222,11 +223,9 @@ impl Connection {
             let mut bytes = Vec::new();
             let read = response.into_body().into_reader().read_to_end(&mut bytes);
             read.map_err(|error| node.convert_error(&error.into()))?;
-            serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
-                status,
-                message: format!("the response is not JSON: {error}"),
-                body: String::from_utf8_lossy(&bytes).into(),
-                retry_after: None,
+            serde_json::from_slice(&bytes).map_err(|error| {
+                let error = Error::other(error).context("the response is not JSON");
+                RequestError::rejected(status, &error, String::from_utf8_lossy(&bytes).into())
             })
         })
     }
@@ -264,7 +263,7 @@ impl Connection {
             request = request.header("Accept", accept);
         }
         let timeout = timeout.or(self.timeout);
-        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
+        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(Error::other(error));
         let result = match body {
             Some((bytes, _)) => {
                 let request = agent.configure_request(request.body(bytes).map_err(invalid_request)?);
@@ -284,8 +283,8 @@ impl Connection {
             ureq::Error::Io(error) if error.get_ref().is_some_and(|cause| cause.is::<NodeHung>()) => {
                 RequestError::Hung(error.to_string())
             }
-            ureq::Error::Io(error) => RequestError::Unreachable(error.to_string()),
-            other => RequestError::Unreachable(other.to_string()),
+            ureq::Error::Io(error) => connection_failure(error),
+            other => RequestError::Unreachable(Error::other(other)),
         }
     }
 }

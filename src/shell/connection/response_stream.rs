@@ -96,24 +96,22 @@ impl Iterator for ResponseStream {
                     // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
                     // changed.
                     _ if self.interrupt.is_set() => RequestError::Interrupted,
-                    Some(_) => RequestError::Unreachable(format!("connection lost: {error}")),
-                    None => RequestError::Unreachable(format!("invalid response from server: {error}")),
+                    Some(_) => RequestError::Unreachable(format!("connection lost: {error}").into()),
+                    None => {
+                        RequestError::Unreachable(format!("invalid response from server: {error}").into())
+                    }
                 }))
             }
             None => {
                 self.is_finished = true;
                 if self.status == 200 && !self.has_error && self.results_due > 0 {
                     let cause = "connection lost: the response ended before its last chunk";
-                    return Some(Err(RequestError::Unreachable(cause.to_owned())));
+                    return Some(Err(RequestError::Unreachable(cause.into())));
                 }
                 let is_rejected = self.status != 200 && !self.has_error;
                 is_rejected.then(|| {
-                    Err(RequestError::Rejected {
-                        status: self.status,
-                        message: format!("received status code {} from server", self.status),
-                        body: String::new(),
-                        retry_after: None,
-                    })
+                    let error = format!("received status code {} from server", self.status).into();
+                    Err(RequestError::rejected(self.status, &error, String::new()))
                 })
             }
         }

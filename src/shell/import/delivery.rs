@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tidemark_line_protocol::Precision;
 
-use super::Result;
 use super::batch::Batch;
 use super::report::{RejectedLines, Report};
 use crate::connection::{Connection, RequestError, WriteTarget};
+use crate::error::{Error, ErrorKind, Result};
 use crate::failover::is_hang;
 use crate::resend::Resend;
 
@@ -71,7 +71,7 @@ pub(crate) fn deliver(
         };
         let (mut wait, may_repeat) = (backoff, is_repeatable || !may_be_stored);
         let stop = || match may_repeat {
-            true => Err(format!("failed to write a batch: {failure}")),
+            true => Err(Error::from(&failure).context("failed to write a batch")),
             false => Ok(Delivery::InDoubt(failure.to_string())),
         };
         match &failure {
@@ -85,9 +85,9 @@ pub(crate) fn deliver(
             }
             RequestError::Rejected { status: 413, .. } if may_repeat => return Ok(Delivery::TooLarge),
             RequestError::Rejected { status: 413, .. } => {}
-            RequestError::Rejected { status, message, body, .. } => {
+            RequestError::Rejected { status, kind, message, body, .. } => {
                 let lines = Vec::from_iter(lines.map(|index| batch.line(index)));
-                return interpret(*status, message, &Report::parse(body), &lines, target)
+                return interpret(*status, *kind, message, &Report::parse(body), &lines, target)
                     .map_or_else(stop, Ok);
             }
         }
@@ -97,7 +97,7 @@ pub(crate) fn deliver(
         }
         attempts += 1;
         if attempts >= ATTEMPTS_MAX {
-            return Err(format!("write failed after {attempts} attempts: {failure}"));
+            return Err(Error::from(failure).context(format!("write failed after {attempts} attempts")));
         }
         let note = || format!("note: write failed: {failure}; retrying up to {} times", ATTEMPTS_MAX - 1);
         before_retry(wait.min(BACKOFF_MAX), (attempts == 1).then(note))?;
@@ -109,10 +109,7 @@ pub(crate) fn deliver(
 fn may_have_stored(failure: &RequestError) -> bool {
     match failure {
         RequestError::NoNode(_) | RequestError::Rejected { status: 300..=399 | 401..=407 | 429, .. } => false,
-        // InfluxDB and proxies refuse a long body with the standard phrase, before they store any of it.
-        RequestError::Rejected { status: 413, body, .. } if body.contains("Request Entity Too Large") => {
-            false
-        }
+        RequestError::Rejected { kind: ErrorKind::BodyRefused, .. } => false,
         RequestError::Rejected { body, .. } => Report::parse(body).may_be_stored != Some(false),
         RequestError::Interrupted | RequestError::Unreachable(_) | RequestError::Hung(_) => true,
     }
@@ -121,17 +118,18 @@ fn may_have_stored(failure: &RequestError) -> bool {
 /// Interprets a permanent error. Returns `None` if it is about neither the lines nor their target.
 fn interpret(
     status: u16,
+    kind: ErrorKind,
     message: &str,
     report: &Report,
     lines: &[&[u8]],
     target: &WriteTarget,
 ) -> Option<Delivery> {
-    if status == 400 && report.is_about_lines(message) {
+    if status == 400 && report.is_about_lines(kind) {
         let precision = Precision::from_token(&target.precision).unwrap_or_default();
         let rejected = report.rejected_lines(message, lines, precision);
         let unconfirmed = || format!("{message}; the server does not say which lines it has rejected");
         return Some(rejected.map_or_else(|| Delivery::Unconfirmed(unconfirmed()), Delivery::Stored));
     }
-    let is_bad_target = matches!(status, 403 | 404) || message.starts_with("retention policy not found");
+    let is_bad_target = matches!(status, 403 | 404) || kind == ErrorKind::RetentionPolicyNotFound;
     is_bad_target.then(|| Delivery::BadTarget(message.to_owned()))
 }

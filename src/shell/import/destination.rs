@@ -15,7 +15,7 @@ use super::resume::Position;
 use crate::statement;
 
 /// The error is the rest of a sentence that starts with "line N".
-type Result<T = ()> = std::result::Result<T, String>;
+type Result<T = ()> = crate::error::Result<T>;
 
 #[derive(Default)]
 pub(crate) struct Destination {
@@ -56,7 +56,7 @@ impl Destination {
                 Content::Unknown => break,
                 Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),
             };
-            checked.map_err(|error| format!("line {number} {error}"))?;
+            checked.map_err(|error| error.reword(|rest| format!("line {number} {rest}")))?;
             number += physical_lines(&line);
             if number.is_multiple_of(PROGRESS_LINES) {
                 on_progress(lines.source().bytes_read());
@@ -78,7 +78,8 @@ impl Destination {
                 return Err(format!(
                     "names a second database, {name:?} after {first:?}: -newdb needs a file with one \
                      database, so export one at a time"
-                ));
+                )
+                .into());
             }
             // The rejects of a redirected import name the new database.
             _ if !self.database.is_empty() && name != self.database && name != self.newdb => {
@@ -87,7 +88,8 @@ impl Destination {
                      omit -database and put `# CONTEXT-DATABASE: name` above any points that lack it; to \
                      redirect the file, use -newdb instead",
                     self.database
-                ));
+                )
+                .into());
             }
             _ => self.named = Some(name.to_owned()),
         }
@@ -123,7 +125,7 @@ impl Destination {
             _ if is_redirected => {
                 return Err("has a statement that -newdb cannot redirect, because it does not define a \
                             database or a retention policy: remove it from the file"
-                    .to_owned());
+                    .into());
             }
             Statement::RenameDatabase { name: database, .. }
             | Statement::DropContinuousQuery { database, .. }
@@ -150,7 +152,8 @@ mod tests {
         let check = |database: &str, newdb: &str, line: &str, expected: &str| {
             let mut destination =
                 Destination { database: database.into(), newdb: newdb.into(), ..Destination::default() };
-            let actual = destination.statements(line).map_or_else(|error| error, |all| all.join("; "));
+            let actual =
+                destination.statements(line).map_or_else(|error| error.to_string(), |all| all.join("; "));
             assert!(actual.starts_with(expected), "{line}: {actual}");
         };
         let query =

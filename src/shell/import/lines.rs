@@ -9,6 +9,7 @@
 
 use std::io;
 
+use tidemark_client::internal::LineErrors;
 use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::{
     BYTE_ORDER_MARK, LineEndScanner, Options, Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction,
@@ -16,6 +17,7 @@ use tidemark_line_protocol::{
 };
 
 use super::source::Source;
+use crate::error::Result;
 
 /// A string field longer than this is treated as unterminated.
 const STRING_BYTES_MAX: usize = 4 << 20;
@@ -191,14 +193,14 @@ pub(crate) fn explain_unknown_format(line: &[u8]) -> String {
     let hint = format.map(|format| format!(" If the file is {format}, convert it to line protocol first."));
     format!(
         "is neither line protocol ({}) nor an InfluxQL statement ({}); nothing was imported.{}",
-        check_point(line, Precision::Nanosecond).err().unwrap_or_default(),
+        check_point(line, Precision::Nanosecond).err().map(|error| error.to_string()).unwrap_or_default(),
         parse_query(&text, &Parameters::new()).err().map(|error| error.to_string()).unwrap_or_default(),
         hint.unwrap_or_default()
     )
 }
 
 /// Checks that `line` is exactly one valid point, and returns the reason if it is not.
-pub(crate) fn check_point(line: &[u8], precision: Precision) -> Result<(), String> {
+pub(crate) fn check_point(line: &[u8], precision: Precision) -> Result<()> {
     #[derive(Default)]
     struct Count(u32);
     impl Sink for Count {
@@ -217,8 +219,8 @@ pub(crate) fn check_point(line: &[u8], precision: Precision) -> Result<(), Strin
     match parser.into_errors().0 {
         None if is_one_point => Ok(()),
         errors => {
-            let reason = errors.as_deref().and_then(|errors| errors.rsplit_once("': "));
-            Err(reason.map_or("expected exactly one point", |(_, reason)| reason).to_owned())
+            let reason = errors.as_deref().and_then(LineErrors::last_reason);
+            Err(reason.unwrap_or("expected exactly one point").into())
         }
     }
 }

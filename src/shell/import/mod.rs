@@ -34,6 +34,7 @@ use tidemark_cli::shell::Flags;
 use tidemark_line_protocol::Precision;
 
 use super::connection::{Connection, WriteTarget};
+use super::error::{Error, Result};
 use super::interrupt::Interrupt;
 use super::session::Session;
 use super::{progress, text};
@@ -50,8 +51,6 @@ use statements::{Outcome, StatementRunner};
 
 /// Number of lines between status messages, as in `influx`.
 const STATUS_LINES: u64 = 100_000;
-
-type Result<T = ()> = std::result::Result<T, String>;
 
 /// The state of a running import.
 struct Import<'a> {
@@ -89,12 +88,12 @@ struct Import<'a> {
 /// Imports the file given by `-path`.
 pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     if flags.path.is_empty() {
-        return Err("file argument required".to_owned());
+        return Err("file argument required".into());
     }
     let path = Path::new(&flags.path);
     let is_stdin = flags.path == "-";
     if flags.resume && is_stdin {
-        return Err("cannot use -resume when importing from standard input".to_owned());
+        return Err("cannot use -resume when importing from standard input".into());
     }
     let identity = if is_stdin {
         None
@@ -114,7 +113,8 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
             "the interrupted import had another -database or -newdb: repeat its flags, or delete {} to start \
              over",
             resume::path_for(path).display()
-        ));
+        )
+        .into());
     }
     let precision = match position.precision.take() {
         Some(saved) if flags.precision.is_empty() => saved,
@@ -124,7 +124,8 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
             return Err(format!(
                 "the interrupted import had another -precision: omit the flag, or delete {} to start over",
                 resume::path_for(path).display()
-            ));
+            )
+            .into());
         }
         _ => session.settings.precision.clone(),
     };
@@ -136,7 +137,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     let mut source = open_checked(path, flags.compressed, &mut destination)?;
     // Until here, Ctrl-C simply ends the process.
     let on_first = || log(&mut io::stderr(), "note: stopping after the current request; Ctrl-C abandons it");
-    let interrupt = session.interrupt.listen_for_second(on_first).map_err(|error| error.to_string())?;
+    let interrupt = session.interrupt.listen_for_second(on_first).map_err(Error::other)?;
     if is_resumed {
         source.skip_to(position.offset).map_err(|error| format_path_error(path, &error))?;
         log(&mut io::stdout(), &format!("Resuming after {} lines", position.lines));
@@ -145,7 +146,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     let rejects = match flags.rejects.as_str() {
         "" => None,
         name if is_same_file(Path::new(name), input) => {
-            return Err(format!("{name} is the file being imported: choose a different -rejects path"));
+            return Err(format!("{name} is the file being imported: choose a different -rejects path").into());
         }
         name => Some(
             Rejects::open(Path::new(name), input, is_resumed).map_err(|error| format!("{name}: {error}"))?,
@@ -196,14 +197,14 @@ fn open_checked(path: &Path, is_compressed: bool, destination: &mut Destination)
             checked
         };
         if let Some(Err(error)) = input.preview(check).map_err(read_error)? {
-            return Err(format!("nothing was imported, because {error}"));
+            return Err(error.reword(|reason| format!("nothing was imported, because {reason}")));
         }
     }
-    input.into_source().map_err(read_error)
+    Ok(input.into_source().map_err(read_error)?)
 }
 
-fn rejects_error(error: io::Error) -> String {
-    format!("failed to write the rejects file: {error}")
+fn rejects_error(error: io::Error) -> Error {
+    Error::other(error).context("failed to write the rejects file")
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -228,23 +229,25 @@ impl Import<'_> {
             let next = lines.next(&mut line);
             // Ctrl-C also ends the writer of a pipe, which must not pass for the end of the input.
             if self.interrupt.is_set() {
-                return Err("interrupted".to_owned());
+                return Err("interrupted".into());
             }
             let Ok(Some(kind)) = next else {
                 // The batch has only whole lines, also if a read error has cut the next one.
                 self.write_batch()?;
-                return next.map(drop).map_err(|error| format!("failed to read the import file: {error}"));
+                return next
+                    .map(drop)
+                    .map_err(|error| Error::other(error).context("failed to read the import file"));
             };
             if let Some(error) = self.encoding_error(&line) {
                 self.write_batch()?;
-                return Err(error);
+                return Err(error.into());
             }
             let place = Place {
                 first_line: self.position.lines + 1,
                 last_line: self.position.lines + lines::physical_lines(&line),
                 end_offset: lines.offset(),
             };
-            let at_line = |error: String| format!("line {} {error}", place.first_line);
+            let at_line = |error: Error| error.reword(|rest| format!("line {} {rest}", place.first_line));
             match self.section.read(&line) {
                 Content::Heading(heading) => {
                     // Flush first, because the buffered lines belong to the previous heading.
@@ -257,7 +260,7 @@ impl Import<'_> {
                     let statements = self.destination.statements(&String::from_utf8_lossy(&line));
                     self.run_statements(&statements.map_err(at_line)?, place.first_line)?;
                 }
-                Content::Unknown => return Err(at_line(lines::explain_unknown_format(&line))),
+                Content::Unknown => return Err(at_line(lines::explain_unknown_format(&line).into())),
             }
             self.position.lines = place.last_line;
             if self.batch.is_full() {
@@ -297,11 +300,12 @@ impl Import<'_> {
                 "line {} is line protocol, but no database is selected: use -database, or add `# \
                  DML` and `# CONTEXT-DATABASE: name` above it",
                 place.first_line
-            ));
+            )
+            .into());
         }
         if std::mem::take(&mut self.may_lack_database) {
             let outcome = self.statements.create_missing(self.connection, &self.target.database);
-            self.record_outcome(place.first_line, outcome.map_err(|failure| failure.to_string())?);
+            self.record_outcome(place.first_line, outcome?);
         }
         if kind == LineKind::Terminated {
             self.batch.add(line, place);
@@ -345,7 +349,7 @@ impl Import<'_> {
 
     fn save(&self, position: &Position) -> Result {
         match &self.resume_path {
-            Some(path) => resume::save(path, position).map_err(|error| format_path_error(path, &error)),
+            Some(path) => Ok(resume::save(path, position).map_err(|error| format_path_error(path, &error))?),
             None => Ok(()),
         }
     }
@@ -354,7 +358,7 @@ impl Import<'_> {
         self.position.commands += 1;
         for statement in statements {
             let outcome = self.statements.run(self.connection, statement);
-            self.record_outcome(line, outcome.map_err(|failure| failure.to_string())?);
+            self.record_outcome(line, outcome?);
         }
         Ok(())
     }
@@ -443,7 +447,8 @@ impl Import<'_> {
                     "failed to write a batch: {reason}; lines {} to {} may be stored, and are not sent \
                      again, because those without a timestamp would be stored twice",
                     first.first_line, last.last_line
-                ));
+                )
+                .into());
             }
             Delivery::Stored(rejected) => {
                 for (index, reason) in &rejected {
@@ -510,7 +515,7 @@ impl Import<'_> {
         let started = Instant::now();
         while started.elapsed() < duration {
             if self.interrupt.is_set() {
-                return Err("interrupted".to_owned());
+                return Err("interrupted".into());
             }
             std::thread::sleep((duration - started.elapsed().min(duration)).min(Duration::from_millis(50)));
         }
@@ -569,20 +574,20 @@ impl Import<'_> {
                     .filter(|(count, ..)| *count > 0)
                     .map(|(count, one, many)| format!("{count} {}", if count == 1 { one } else { many }))
                     .collect();
-                if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+                if failures.is_empty() { Ok(()) } else { Err(failures.join("; ").into()) }
             }
             Err(error) => {
                 if self.resume_path.is_none() || !can_resume {
                     return Err(error);
                 }
-                self.save_position().map_err(|save_error| {
-                    format!("{error}; failed to save the resume position: {save_error}")
-                })?;
+                if let Err(save_error) = self.save_position() {
+                    return Err(error.advice(save_error.context("failed to save the resume position")));
+                }
                 let place = match position.is_in_doubt() {
                     true => "the lines that may be stored, and with -rejects to save those".to_owned(),
                     false => format!("line {}", position.acknowledged_lines),
                 };
-                Err(format!("{error}; rerun the command with -resume to continue after {place}"))
+                Err(error.advice(format!("rerun the command with -resume to continue after {place}")))
             }
         }
     }

@@ -3,15 +3,13 @@
 //! Tidemark reports it in fields of the response. InfluxDB and Tidemark up to 0.2.0 have only a message,
 //! which quotes invalid lines, but merely counts the points that were dropped for their type or time.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use tidemark_client::internal::{ErrorKind, LineErrors};
 use tidemark_line_protocol::Precision;
 
 use super::lines::{check_point, physical_lines};
-
-const PARTIAL_WRITE: &str = "partial write: ";
-const UNPARSABLE: &str = "unable to parse '";
 
 /// The reason for each rejected line, by its index in the request. All other lines are stored.
 pub(crate) type RejectedLines = BTreeMap<usize, String>;
@@ -36,9 +34,8 @@ impl Report {
     }
 
     /// Returns whether a response with status 400 blames lines, and not the request.
-    pub(crate) fn is_about_lines(&self, message: &str) -> bool {
-        self.rejected.is_some()
-            || [PARTIAL_WRITE, UNPARSABLE, "field type conflict"].iter().any(|it| message.starts_with(it))
+    pub(crate) fn is_about_lines(&self, kind: ErrorKind) -> bool {
+        self.rejected.is_some() || matches!(kind, ErrorKind::PartialWrite | ErrorKind::InvalidLines)
     }
 
     /// Returns the rejected lines, or `None` if the response does not identify all of them.
@@ -65,22 +62,12 @@ impl Report {
 }
 
 fn from_message(message: &str, lines: &[&[u8]], precision: Precision) -> Option<RejectedLines> {
-    let (errors, dropped) = match message.strip_prefix(PARTIAL_WRITE) {
-        Some(rest) => {
-            let (errors, dropped) = rest.rsplit_once(" dropped=")?;
-            (errors, Some(dropped.parse::<usize>().ok()?))
-        }
-        None => (message, None),
-    };
-    let quotes: HashMap<&str, &str> = (errors.split(UNPARSABLE).skip(1))
-        .filter_map(|error| error.rsplit_once("': "))
-        .map(|(line, reason)| (line.trim(), reason.trim_end()))
-        .collect();
+    let LineErrors { text, dropped, quotes, starts_with_quote } = LineErrors::parse(message)?;
     // The message may be cut short, and quotes no lines if points were dropped. Our parser finds those lines,
     // and the message adds what only this server refuses, such as unsigned integers.
     let parse_error = |line: &[u8]| match quotes.get(String::from_utf8_lossy(line).trim()) {
         Some(reason) => Some((*reason).to_owned()),
-        None => check_point(line, precision).err(),
+        None => check_point(line, precision).err().map(|error| error.to_string()),
     };
     let mut rejected: RejectedLines =
         lines.iter().enumerate().filter_map(|(index, line)| Some((index, parse_error(line)?))).collect();
@@ -88,12 +75,12 @@ fn from_message(message: &str, lines: &[&[u8]], precision: Precision) -> Option<
         Some(0) => return (rejected.len() >= quotes.len().max(1)).then_some(rejected),
         Some(dropped) if dropped + rejected.len() == lines.len() => {}
         // No line was valid.
-        None if errors.starts_with(UNPARSABLE) && rejected.len() == lines.len() => {}
+        None if starts_with_quote && rejected.len() == lines.len() => {}
         _ if lines.len() == 1 => {}
         _ => return None,
     }
     for index in 0..lines.len() {
-        rejected.entry(index).or_insert_with(|| errors.to_owned());
+        rejected.entry(index).or_insert_with(|| text.to_owned());
     }
     Some(rejected)
 }

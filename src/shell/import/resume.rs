@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::Result;
+
 /// The size and modification time of the input file. An import resumes only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FileFingerprint {
@@ -80,11 +82,11 @@ pub(crate) fn path_for(path: &Path) -> PathBuf {
 }
 
 /// Loads the saved position, or returns the start of the input if none is saved.
-pub(crate) fn load(path: &Path, identity: &FileFingerprint) -> Result<Position, String> {
+pub(crate) fn load(path: &Path, identity: &FileFingerprint) -> Result<Position> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),
-        Err(error) => return Err(format!("failed to read resume file {}: {error}", path.display())),
+        Err(error) => return Err(format!("failed to read resume file {}: {error}", path.display()).into()),
     };
     let mut position: Position = serde_json::from_str(&text)
         .map_err(|error| format!("resume file {} is corrupt: {error}", path.display()))?;
@@ -93,7 +95,8 @@ pub(crate) fn load(path: &Path, identity: &FileFingerprint) -> Result<Position, 
             "the import file has changed since resume file {} was written; delete the resume file to start \
              over",
             path.display()
-        ));
+        )
+        .into());
     }
     position.lines = position.acknowledged_lines;
     Ok(position)
@@ -141,8 +144,10 @@ mod tests {
         save(&path, &position).unwrap();
         assert_eq!(load(&path, &original), Ok(position));
         fs::write(&file, "xy").unwrap();
-        assert!(load(&path, &identity(&file).unwrap()).unwrap_err().contains("import file has changed"));
+        assert!(
+            load(&path, &identity(&file).unwrap()).unwrap_err().message().contains("import file has changed")
+        );
         fs::write(&path, "{").unwrap();
-        assert!(load(&path, &original).unwrap_err().contains("is corrupt"));
+        assert!(load(&path, &original).unwrap_err().message().contains("is corrupt"));
     }
 }

@@ -12,6 +12,7 @@ use tidemark_influxql::{
 };
 
 use crate::connection::{Connection, QueryRequest, RequestError};
+use crate::error::{Error, ErrorKind, Result};
 use crate::response::{QueryResponse, value_to_string};
 
 /// The result of a statement that the server has responded to.
@@ -28,7 +29,7 @@ pub(crate) enum Outcome {
 #[derive(Default)]
 pub(crate) struct StatementRunner {
     /// For each database, the names of its policies before the import, or the error from listing them.
-    existing_policies: HashMap<String, Result<Vec<String>, String>>,
+    existing_policies: HashMap<String, Result<Vec<String>>>,
 }
 
 impl StatementRunner {
@@ -67,7 +68,7 @@ impl StatementRunner {
             }
             // `CREATE DATABASE` is safe to run, because it never changes an existing policy.
             (Err(_), Statement::CreateDatabase(_)) => return execute(connection, text),
-            (Err(error), _) => return Ok(Outcome::Failed(error.clone())),
+            (Err(error), _) => return Ok(Outcome::Failed(error.to_string())),
         };
         let mut without_default = statement.clone();
         let (name, is_default) = match &mut without_default {
@@ -125,7 +126,7 @@ impl StatementRunner {
         &mut self,
         connection: &Connection,
         database: &str,
-    ) -> Result<&mut Result<Vec<String>, String>, RequestError> {
+    ) -> Result<&mut Result<Vec<String>>, RequestError> {
         Ok(match self.existing_policies.entry(database.to_owned()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(list_policies(connection, database)?),
@@ -187,11 +188,11 @@ fn add_named_policy(
     execute(connection, &statement.to_string()).map(Some)
 }
 
-/// Returns the server's response, or its error message if it rejected the statement.
-fn query(connection: &Connection, text: &str) -> Result<Result<QueryResponse, String>, RequestError> {
+/// Returns the server's response, or its error if it rejected the statement.
+fn query(connection: &Connection, text: &str) -> Result<Result<QueryResponse>, RequestError> {
     match connection.query_buffered(&QueryRequest { text: text.to_owned(), ..QueryRequest::default() }) {
-        Ok(response) => Ok(response.first_error().map(str::to_owned).map_or(Ok(response), Err)),
-        Err(RequestError::Rejected { message, .. }) => Ok(Err(message)),
+        Ok(response) => Ok(response.first_error().map(Error::from_query_result).map_or(Ok(response), Err)),
+        Err(failure @ RequestError::Rejected { .. }) => Ok(Err(failure.into())),
         Err(failure) => Err(failure),
     }
 }
@@ -200,8 +201,8 @@ fn execute(connection: &Connection, text: &str) -> Result<Outcome, RequestError>
     Ok(match query(connection, text)? {
         Ok(_) => Outcome::Succeeded,
         // Importing a file twice is not an error.
-        Err(error) if error.ends_with("already exists") => Outcome::Skipped(error),
-        Err(error) => Outcome::Failed(error),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Outcome::Skipped(error.to_string()),
+        Err(error) => Outcome::Failed(error.to_string()),
     })
 }
 
@@ -218,13 +219,10 @@ fn first_column(response: &QueryResponse) -> Vec<String> {
 
 /// Returns the retention policy names of a database, or none if the database does not exist. The inner error
 /// means that the server rejected the statement, and the outer error that the request failed.
-fn list_policies(
-    connection: &Connection,
-    database: &str,
-) -> Result<Result<Vec<String>, String>, RequestError> {
+fn list_policies(connection: &Connection, database: &str) -> Result<Result<Vec<String>>, RequestError> {
     Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
         Ok(response) => Ok(first_column(&response)),
-        Err(error) if error.starts_with("database not found") => Ok(Vec::new()),
-        Err(error) => Err(format!("failed to list the retention policies of {database}: {error}")),
+        Err(error) if error.kind() == ErrorKind::DatabaseNotFound => Ok(Vec::new()),
+        Err(error) => Err(error.context(format!("failed to list the retention policies of {database}"))),
     })
 }

@@ -120,13 +120,13 @@ fn requested_scope(args: &BackupArgs) -> Result<Scope> {
     let [start, since, end] =
         [&args.start, &args.since, &args.end].map(|it| (!it.is_empty()).then_some(it.as_str()));
     if start.is_some() && since.is_some() {
-        return Err("-since and -start are the same flag; give only one".to_owned());
+        return Err("-since and -start are the same flag; give only one".into());
     }
     if let Some(word @ ("list" | "verify" | "prune")) = args.dir.to_str().filter(|_| !args.dir.exists()) {
-        return Err(format!("put {word} right after backup, or write ./{word} to name a directory"));
+        return Err(format!("put {word} right after backup, or write ./{word} to name a directory").into());
     }
     if args.portable && args.verify {
-        return Err("-verify checks a repository, so it cannot be used with -portable".to_owned());
+        return Err("-verify checks a repository, so it cannot be used with -portable".into());
     }
     Scope::from_flags(&args.selection, start.or(since), end)
 }
@@ -135,7 +135,9 @@ fn requested_scope(args: &BackupArgs) -> Result<Scope> {
 fn resolve_scope(scope: &Scope, shard: Option<u64>, meta: &ClusterMeta) -> Result<Scope> {
     scope.check_names(meta)?;
     let Some(shard) = shard else { return Ok(scope.clone()) };
-    scope.narrow_to_shard(meta, ShardId(shard)).ok_or_else(|| format!("shard {shard} not found in {scope}"))
+    scope
+        .narrow_to_shard(meta, ShardId(shard))
+        .ok_or_else(|| format!("shard {shard} not found in {scope}").into())
 }
 
 /// Fails if a rename has moved a retention policy out of `scope`. The snapshot would lack writes that were
@@ -149,7 +151,8 @@ fn check_still_selected(scope: &Scope, initial: &ClusterMeta, current: &ClusterM
             return Err(format!(
                 "{}.{} was renamed to {}.{} during the backup; run it again with the new name",
                 old_database.name, old_policy.name, database.name, policy.name
-            ));
+            )
+            .into());
         }
     }
     Ok(())

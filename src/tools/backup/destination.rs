@@ -29,7 +29,8 @@ pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> R
         return Err(format!(
             "{name} looks like a remote location, but a backup needs a directory or s3://BUCKET/PREFIX; \
              mount the remote file system, or write ./{name} to name a local directory"
-        ));
+        )
+        .into());
     }
     let host = fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
     let hash = |dir: &Path| hash(&host, dir);
@@ -45,7 +46,8 @@ pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> R
                 return Err(format!(
                     "{name} has no backups, and the disk of {shown}, which held earlier ones, is not \
                      mounted; mount it, or add -init to start a new repository here"
-                ));
+                )
+                .into());
             } else if is_parent && (*earlier != place || !dir.exists()) {
                 errln!("note: {shown} no longer holds the earlier backups; starting a new one in {name}");
             }
@@ -90,7 +92,7 @@ mod tests {
                 RepositoryPlace { path: hash(&host, &parent), mount_point: hash(&host, earlier_mount_point) };
             check(&parent.join("monday"), &[known], init)
         };
-        assert!(check(&disk, false).is_err_and(|error| error.contains("is not mounted")));
+        assert!(check(&disk, false).is_err_and(|error| error.message().contains("is not mounted")));
         assert!(
             check(&disk, true).is_ok_and(|places| places.iter().any(|it| it.path == hash(&host, &parent)))
         );

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tidemark_cli::{errln, outln};
+use tidemark_client::internal::names_object;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::data::{NodeId, ShardId, ShardRef};
@@ -25,7 +26,7 @@ use crate::repository::files::{ContentId, FILES_DIR, StoredFile, read_through, v
 use crate::repository::scope::{Group, groups, retain_groups};
 use crate::repository::snapshot::{FileCheck, StoredShard, describe_lost_file};
 use crate::repository::{Repository, legacy};
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 /// Bytes downloaded per request.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -79,15 +80,15 @@ struct Worker<'a> {
 /// The reason that a shard could not be backed up.
 enum ShardError {
     /// The server cannot provide the shard now. The backup continues with other shards.
-    Unavailable(String),
+    Unavailable(Error),
     /// One file is corrupt, truncated, missing or unreadable on the replica.
-    BadFile(String),
+    BadFile(Error),
     /// Writing the backup failed or the server has stopped responding, which aborts the backup.
-    Local(String),
+    Local(Error),
 }
 
-impl From<String> for ShardError {
-    fn from(error: String) -> Self {
+impl From<Error> for ShardError {
+    fn from(error: Error) -> Self {
         Self::Local(error)
     }
 }
@@ -162,7 +163,7 @@ fn explain_removed_groups(
         }
         for id in ids() {
             if let Some(Err(reason)) = shards.get_mut(&id) {
-                "it was dropped during the backup".clone_into(reason);
+                *reason = "it was dropped during the backup".into();
             }
         }
     }
@@ -297,8 +298,9 @@ impl Worker<'_> {
                 (snapshot(0, RetryPolicy::Never).map_err(|_| ShardError::Unavailable(error))?, true)
             }
         };
-        let manifest = Manifest::from_bytes(&bytes)
-            .map_err(|(_, reason)| ShardError::Unavailable(format!("invalid shard manifest: {reason}")))?;
+        let manifest = Manifest::from_bytes(&bytes).map_err(|(_, reason)| {
+            ShardError::Unavailable(format!("invalid shard manifest: {reason}").into())
+        })?;
         Ok((owner, StoredShard { manifest, is_stale, ..StoredShard::default() }))
     }
 
@@ -330,7 +332,9 @@ impl Worker<'_> {
             }
         }
         let object = storage.stat(&stored.key)?.filter(|object| object.bytes == stored.bytes);
-        let stamp = object.ok_or_else(|| format!("{} was not stored", storage.location(&stored.key)))?.stamp;
+        let stamp = object
+            .ok_or_else(|| Error::from(format!("{} was not stored", storage.location(&stored.key))))?
+            .stamp;
         let check = FileCheck { key: stored.key.clone(), stamp, time: self.job.server.now_ns() };
         self.stored.insert(stored.key.clone(), (stored.clone(), check));
         Ok(stored)
@@ -356,10 +360,12 @@ impl Worker<'_> {
             if !is_linked {
                 self.download(replica, file, part)?;
             }
-            let corrupt = |reason| ShardError::BadFile(format!("{name} is corrupt {reason}"));
+            let corrupt = |error: Error| {
+                ShardError::BadFile(error.reword(|place| format!("{name} is corrupt {place}")))
+            };
             verify_tsm(part).map_err(corrupt)?;
             if ContentId::of_file(part)? != content {
-                return Err(ShardError::Unavailable(format!("{name} changed during the download")));
+                return Err(ShardError::Unavailable(format!("{name} changed during the download").into()));
             }
             let reader = File::open(part).map_err(failed_to("open", part))?;
             Ok(read_through(reader, &part.display().to_string(), |_| Ok(()))?.1)
@@ -395,8 +401,12 @@ impl Worker<'_> {
         let length = CHUNK_BYTES.min(file.bytes - at);
         match self.job.server.read_range(replica, file.id, at, length) {
             Ok(chunk) if chunk.len() as u64 == length => Ok(chunk),
-            Ok(_) => Err(ShardError::BadFile(format!("file {} is shorter than its manifest says", file.id))),
-            Err(error) if error.contains(&file_name(file.id)) => Err(ShardError::BadFile(error)),
+            Ok(_) => {
+                Err(ShardError::BadFile(format!("file {} is shorter than its manifest says", file.id).into()))
+            }
+            Err(error) if names_object(error.message(), &file_name(file.id)) => {
+                Err(ShardError::BadFile(error))
+            }
             Err(error) => Err(ShardError::Unavailable(error)),
         }
     }

@@ -41,7 +41,7 @@ pub(super) struct Staging {
 impl Staging {
     pub(super) fn open(output: &Path) -> Result<Self> {
         if storage::open(output)?.local_path("").is_none() {
-            return Err("-portable writes to a directory; to back up to S3, leave it out".to_owned());
+            return Err("-portable writes to a directory; to back up to S3, leave it out".into());
         }
         reject_server_directory(output)?;
         create_private_directory(output).map_err(failed_to("create directory", output))?;

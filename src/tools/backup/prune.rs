@@ -81,7 +81,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         true => legacy::shard_files(&*repository.storage, legacy::METADATA_KEY).unwrap_or_default(),
         false if is_legacy_pruned && !kept.iter().any(Entry::is_legacy) => {
             legacy::shard_files(&*repository.storage, legacy::PRUNED_KEY).map_err(|error| {
-                format!("{error}; delete that file, and then the files in data/ that you no longer need")
+                error.advice("delete that file, and then the files in data/ that you no longer need")
             })?
         }
         false => Vec::new(),
@@ -131,13 +131,13 @@ fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
     let rules = KeepRules { last, daily, weekly, monthly, within_ns };
     let has_rules = counts.iter().any(Option::is_some) || args.keep_within.is_some();
     if has_rules && args.snapshot.is_some() {
-        Err("-snapshot cannot be used with the -keep flags".to_owned())
+        Err("-snapshot cannot be used with the -keep flags".into())
     } else if !has_rules && (args.snapshot.is_some() || args.delete_unlisted) {
         Ok(None)
     } else if rules == KeepRules::default() {
         Err("nothing would be kept; give -keep-last, -keep-within, -keep-daily, -keep-weekly or \
              -keep-monthly with a value above 0, or -snapshot"
-            .to_owned())
+            .into())
     } else {
         Ok(Some(rules))
     }
@@ -163,7 +163,8 @@ fn check_present(repository: &Repository, needed: &BTreeMap<String, u64>, object
         Some((key, _)) => Err(format!(
             "nothing was removed, because {} is missing or has the wrong size; run `tidemarkd backup verify`",
             repository.storage.location(key)
-        )),
+        )
+        .into()),
     }
 }
 

@@ -9,7 +9,7 @@ use tidemark_meta::admin::{Decommission, DecommissionStage as Stage};
 use tidemark_shell::connection::{Connection, RequestError};
 
 use super::{POLL_INTERVAL, exit_code, open, parse, request, retry, show};
-use crate::Result;
+use crate::{Error, Result};
 
 pub fn decommission(args: &DecommissionArgs) -> Result<ExitCode> {
     let NodeArgs { node, cluster } = &args.target;
@@ -45,12 +45,11 @@ fn poll(connection: &Connection, node: u64) -> Result<Value> {
     let request = || connection.request_json("GET", "cluster/decommission", &[("node", &node.to_string())]);
     retry(request, |_| {}).map_err(|failure| match failure {
         RequestError::Rejected { status: 400, .. } => {
-            format!("node {node} was removed before it was drained; review SHOW LOSS")
+            format!("node {node} was removed before it was drained; review SHOW LOSS").into()
         }
-        _ => format!(
-            "failed to get the progress: {failure}; this does not stop the decommission, so repeat the \
-             command through any member"
-        ),
+        _ => Error::from(failure)
+            .context("failed to get the progress")
+            .advice("this does not stop the decommission, so repeat the command through any member"),
     })
 }
 

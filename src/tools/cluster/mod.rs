@@ -19,9 +19,9 @@ use tidemark_shell::connection::{Connection, RequestError};
 pub use self::decommission::decommission;
 pub use self::recover::recover;
 pub use self::repair::repair;
-use crate::Result;
 use crate::common::login::connect;
 use crate::common::request_failure::{explain_refusal, explain_unreachable};
+use crate::{Error, Result};
 
 /// Covers the server's waits for the nodes' reports, for a proposal and for the leases.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
@@ -96,22 +96,25 @@ fn retry(
     }
 }
 
-fn explain(connection: &Connection, method: &str, failure: &RequestError) -> String {
+fn explain(connection: &Connection, method: &str, failure: &RequestError) -> Error {
     match failure {
         RequestError::Rejected { status: 404, .. } => format!(
             "{} lacks this command; give -host the HTTP address of a Tidemark node of this release",
             connection.target().address.url()
-        ),
+        )
+        .into(),
         RequestError::Rejected { .. } => {
-            explain_refusal(connection.target(), None, failure).unwrap_or_else(|| failure.to_string())
+            explain_refusal(connection.target(), None, failure).unwrap_or_else(|| failure.into())
         }
-        _ if method != "GET" => format!("{failure}; check the outcome with `tidemarkd cluster status`"),
+        _ if method != "GET" => {
+            Error::from(failure).advice("check the outcome with `tidemarkd cluster status`")
+        }
         _ => explain_unreachable(connection.target(), failure),
     }
 }
 
 fn parse<T: DeserializeOwned>(response: &Value) -> Result<T> {
-    T::deserialize(response).map_err(|error| format!("invalid response from the server: {error}"))
+    T::deserialize(response).map_err(|error| Error::other(error).context("invalid response from the server"))
 }
 
 /// Prints a response. The JSON keeps the fields that a newer server has added.

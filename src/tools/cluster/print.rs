@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tidemark_cli::outln;
+use tidemark_client::internal::names_object;
 use tidemark_meta::admin::{
     Node, NodeRemoval, Problem, Rebalancing, RunningCopy, ShardList, Status, StopCheck, counted,
 };
@@ -56,7 +57,7 @@ pub(super) fn status(status: &Status) {
 
 fn problem(problem: &Problem) {
     outln!("PROBLEM: {} [{}, {}]", problem.cause, problem.kind, problem.severity.name());
-    if !problem.nodes.iter().all(|node| problem.cause.contains(node)) {
+    if !problem.nodes.iter().all(|node| names_object(&problem.cause, node)) {
         outln!("  nodes: {}", problem.nodes.join(", "));
     }
     problem.range_texts().iter().for_each(|range| outln!("  data: {range}"));

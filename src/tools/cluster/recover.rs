@@ -9,7 +9,6 @@ use tidemark_cli::server::{RecoverArgs, config_file};
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::NodeInfo;
-use tidemark_meta::admin::WAITING_FOR_CLUSTER;
 use tidemark_meta::codec::{FORMAT, decode_meta};
 use tidemark_meta::store::recover::{RecoveryPlan, former_journal};
 use tidemark_shell::connection::{Address, RequestError};
@@ -18,7 +17,7 @@ use super::recovery_report::Report;
 use crate::common::file_owner::Owner;
 use crate::common::login::anonymous;
 use crate::common::offline_server::{load_config, lock_data_dir};
-use crate::{Result, failed_to};
+use crate::{ErrorKind, Result, failed_to};
 
 /// Covers a busy node. All nodes are probed at once.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +44,7 @@ pub fn recover(args: &RecoverArgs) -> Result<()> {
         return report.print_result(args.json);
     }
     if let Some(node) = running.iter().find(|node| !keep.contains(node)) {
-        return Err(format!("node {node} is running; add it to -keep, or stop it to give up its data"));
+        return Err(format!("node {node} is running; add it to -keep, or stop it to give up its data").into());
     }
     if let Some(owner) = Owner::for_dir(meta_dir) {
         owner.switch_to().map_err(failed_to("act as the owner of", meta_dir))?;
@@ -78,7 +77,7 @@ fn is_running(plan: &RecoveryPlan, node: &NodeInfo, uses_tls: bool) -> Result<bo
         return Ok(false);
     }
     let response = connection.exchange("GET", "move/catalogue", &[("format", &FORMAT.to_string())], None);
-    if response.as_ref().is_err_and(|error| error.to_string().contains(WAITING_FOR_CLUSTER)) {
+    if response.as_ref().is_err_and(|error| error.kind() == ErrorKind::WaitingForCluster) {
         return Ok(false);
     }
     let Some(meta) = response.ok().and_then(|bytes| decode_meta(&bytes).ok()) else { return Ok(true) };
@@ -86,7 +85,8 @@ fn is_running(plan: &RecoveryPlan, node: &NodeInfo, uses_tls: bool) -> Result<bo
         Some(recovery) => Err(format!(
             "the cluster was already recovered on node {}; start this node, which rejoins if it was kept",
             recovery.survivor
-        )),
+        )
+        .into()),
         None => Ok(meta.cluster_id == plan.former.cluster_id),
     }
 }
@@ -99,5 +99,5 @@ fn check_majority(plan: &RecoveryPlan, running: &[NodeId]) -> Result<()> {
     Err("this node and the running ones include a majority of the voters, so no recovery is needed; start \
          this node, and remove dead nodes with `tidemarkd cluster remove`. If a running node has lost its \
          directories, stop it and repeat this command"
-        .to_owned())
+        .into())
 }

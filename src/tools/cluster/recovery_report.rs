@@ -7,8 +7,8 @@ use tidemark_meta::NodeInfo;
 use tidemark_meta::store::recover::RecoveryPlan;
 
 use super::print::{node_list, shard_cells, table};
-use crate::Result;
 use crate::repository::scope::{Group, groups};
+use crate::{Error, Result};
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -90,7 +90,7 @@ impl Report {
 
     pub(super) fn print_result(&self, is_json: bool) -> Result<()> {
         if is_json {
-            outln!("{}", serde_json::to_string_pretty(self).map_err(|error| error.to_string())?);
+            outln!("{}", serde_json::to_string_pretty(self).map_err(Error::other)?);
         } else if let Some(directory) = &self.old_metadata {
             outln!("saved the old metadata in {directory}");
             outln!("recovered the cluster. Start this node, then any kept nodes, and review SHOW LOSS");

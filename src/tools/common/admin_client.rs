@@ -20,7 +20,7 @@ use tidemark_shell::response::QueryResponse;
 
 use super::request_failure;
 use super::server_clock::ServerClock;
-use crate::{Result, failed_to};
+use crate::{Error, ErrorKind, Result, failed_to};
 
 /// Bytes uploaded per request.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -56,7 +56,7 @@ impl AdminClient {
         // Unlike a query, this request explains a wrong address or login, and waits for a busy server.
         request(RetryPolicy::Backoff, &connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         let clock = ServerClock::remote(|| current_time(&connection))
-            .map_err(|error| format!("failed to read the server's clock: {error}"))?;
+            .map_err(|error| error.context("failed to read the server's clock"))?;
         Ok(Self { connection, clock })
     }
 
@@ -84,7 +84,7 @@ impl AdminClient {
 
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = self.get("catalogue", &[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into())])?;
-        decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
+        decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0).into())
     }
 
     /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
@@ -97,12 +97,14 @@ impl AdminClient {
     pub(crate) fn ping(&self) -> Result<()> {
         if self.connection.abandon_pinned_node() {
             let url = self.connection.target().address.url();
-            return Err(format!("{url} is unavailable; run the same command again to resume"));
+            return Err(format!("{url} is unavailable; run the same command again to resume").into());
         }
         let (url, pinged) =
             (self.connection.target().address.url(), self.connection.with_timeout(PING_TIMEOUT).ping());
         pinged.map(drop).map_err(|failure| {
-            format!("{url} has stopped responding: {failure}; run the same command again to resume")
+            Error::from(failure)
+                .context(format!("{url} has stopped responding"))
+                .advice("run the same command again to resume")
         })
     }
 
@@ -121,16 +123,14 @@ impl AdminClient {
     /// if the server's release does not record backups.
     pub(crate) fn record_backup(&self) -> Result<()> {
         // The server replaces the time with that of its own clock.
-        let reason = match self.propose_once(&Command::RecordBackup { now: 0 }) {
+        let reason: Error = match self.propose_once(&Command::RecordBackup { now: 0 }) {
             Ok(()) => return Ok(()),
-            Err(RequestError::Rejected { status: 400, message, .. })
-                if message.ends_with("unknown command") =>
-            {
-                "the server's release does not have this metric".to_owned()
+            Err(RequestError::Rejected { status: 400, kind: ErrorKind::UnknownCommand, .. }) => {
+                "the server's release does not have this metric".into()
             }
-            Err(failure) => failure.to_string(),
+            Err(failure) => failure.into(),
         };
-        Err(format!("failed to update tidemark_last_backup_timestamp_seconds: {reason}"))
+        Err(reason.context("failed to update tidemark_last_backup_timestamp_seconds"))
     }
 
     /// Returns the server's free disk space in bytes.
@@ -143,10 +143,10 @@ impl AdminClient {
         // `max-row-limit` truncates only responses that are not chunked.
         let (text, epoch) = (statement.to_owned(), "ns".to_owned());
         let query = QueryRequest { text, epoch, chunked: true, ..Default::default() };
-        let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
+        let response = self.connection.query_buffered(&query)?;
         let warning = response.results.iter().flat_map(|result| &result.messages).next();
         if let Some(problem) = response.first_error().or(warning.map(|warning| warning.text.as_str())) {
-            return Err(problem.to_owned());
+            return Err(Error::from_query_result(problem));
         }
         Ok(response)
     }
@@ -178,7 +178,7 @@ impl AdminClient {
                 let response = self.post("fields", &replica.0, &body)?;
                 let effective_types: Vec<FieldDefinition> = decode_response(&response)?;
                 if effective_types.len() != chunk.len() {
-                    return Err("the server returned the wrong number of field types".to_owned());
+                    return Err("the server returned the wrong number of field types".into());
                 }
                 chunk.clone_from_slice(&effective_types);
             }
@@ -221,11 +221,6 @@ impl AdminClient {
     /// Makes a replica verify its files, and add the uploaded ones.
     pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<RestoreOutcome> {
         decode_response(&self.post("restore", &replica.0, &binary::encode(request))?)
-    }
-
-    /// Returns whether an error from the server is about a corrupt file.
-    pub(crate) fn is_corruption(error: &str) -> bool {
-        error.contains("corrupted: ")
     }
 
     /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`, a hybrid logical clock
@@ -309,16 +304,17 @@ fn current_time(connection: &Connection) -> Result<i64> {
         Some(time) => time.clone(),
         // This response is far larger, but the limits on queries do not apply to it.
         None => {
-            let vars = connection.request_json("GET", "debug/vars", &[]).map_err(|it| it.to_string())?;
+            let vars = connection.request_json("GET", "debug/vars", &[])?;
             vars["system"]["currentTime"].clone()
         }
     };
     let parsed = time.as_str().and_then(|text| chrono::DateTime::parse_from_rfc3339(text).ok());
-    parsed.and_then(|it| it.timestamp_nanos_opt()).ok_or_else(|| format!("invalid time: {time}"))
+    parsed.and_then(|it| it.timestamp_nanos_opt()).ok_or_else(|| format!("invalid time: {time}").into())
 }
 
 fn decode_response<T: BinaryCodec>(bytes: &[u8]) -> Result<T> {
-    binary::decode_exact(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
+    binary::decode_exact(bytes)
+        .map_err(|error| format!("invalid response from the server: {}", error.0).into())
 }
 
 /// Sends a request. If `retry` allows it, retries temporary failures with exponential backoff, and prints a
@@ -370,7 +366,7 @@ fn request(
         }
         let total_wait = INITIAL_BACKOFF * (2u32.pow(MAX_ATTEMPTS - 1) - 1);
         if attempts == MAX_ATTEMPTS || first_failure.get_or_insert_with(Instant::now).elapsed() > total_wait {
-            return Err(format!("{reason} (gave up after {attempts} attempts)"));
+            return Err(reason.reword(|reason| format!("{reason} (gave up after {attempts} attempts)")));
         }
         if attempts == 1 {
             errln!("note: {reason}; retrying for up to {} s", total_wait.as_secs());

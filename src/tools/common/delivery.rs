@@ -49,7 +49,7 @@ pub(crate) fn deliver(
         }
         group = ShardGroupInfo::clone(current);
     }
-    let kept_moving = || Err("the shard kept moving; run the same command again".to_owned());
+    let kept_moving = || Err("the shard kept moving; run the same command again".into());
     results.into_iter().map(|result| result.unwrap_or_else(kept_moving)).collect()
 }
 
@@ -87,5 +87,5 @@ fn deliver_to_owners(
     }
     Err("a replica kept refusing or losing the points; run the same command again when SHOW REPLICATION \
          lists all replicas as current"
-        .to_owned())
+        .into())
 }

@@ -11,12 +11,11 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
-use super::admin_client::AdminClient;
 use super::tsm1_files;
 use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, policies};
 use crate::tsm1::meta as influxdb;
-use crate::{Result, failed_to};
+use crate::{Error, ErrorKind, Result, failed_to};
 
 /// The bcrypt cost that influxd uses.
 const BCRYPT_COST: u32 = 10;
@@ -26,7 +25,7 @@ const BCRYPT_COST: u32 = 10;
 fn directory_name(name: &str) -> Result<&str> {
     match Path::new(name).components().next() {
         Some(Component::Normal(first)) if first == name => Ok(name),
-        _ => Err(format!("the metadata has an invalid name: {name:?}")),
+        _ => Err(format!("the metadata has an invalid name: {name:?}").into()),
     }
 }
 
@@ -53,7 +52,7 @@ pub(crate) fn write_tsm_files(meta: &ClusterMeta, disk: &BlockingDisk, dir: &Pat
                     value_count += count;
                     hidden.iter().map(describe_hidden).collect()
                 }
-                Err(error) if AdminClient::is_corruption(&error) => {
+                Err(error) if error.kind() == ErrorKind::Corrupt => {
                     fs::remove_dir_all(&output_dir).map_err(failed_to("delete", &output_dir))?;
                     vec![format!("{error}; `tidemarkd inspect export` has its readable points")]
                 }
@@ -85,7 +84,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMet
             locked_users.push(user.name.as_str());
             // Hash a random password, which locks the account.
             let password: [u8; 32] = std::array::from_fn(|at| RandomState::new().hash_one(at) as u8 | 1);
-            hash = bcrypt::hash(password, BCRYPT_COST).map_err(|error| error.to_string())?;
+            hash = bcrypt::hash(password, BCRYPT_COST).map_err(Error::other)?;
         }
         let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
             database: database.clone(),

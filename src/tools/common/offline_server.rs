@@ -18,7 +18,7 @@ use tidemark_shell::connection::{Address, Connection};
 
 use super::file_owner::{Owner, give_away};
 use super::login::anonymous;
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -31,7 +31,7 @@ const LINES_SHOWN: usize = 5;
 /// Loads the configuration of a stopped server, including the overrides in the environment.
 pub(crate) fn load_config(path: Option<&Path>) -> Result<Config> {
     let config = EffectiveConfig::load(path, |name| std::env::var(name).ok());
-    config.and_then(|effective| effective.config()).map_err(|error| error.to_string())
+    config.and_then(|effective| effective.config()).map_err(Error::other)
 }
 
 /// Keeps a server from starting on `dir`. Returns `None` if none has ever run there. Fails with `advice` if
@@ -48,7 +48,9 @@ pub(crate) fn lock_data_dir(
     };
     match try_lock(&file) {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(format!("a server is running on {}; {advice}", dir.display())),
+        Err(TryLockError::WouldBlock) => {
+            Err(format!("a server is running on {}; {advice}", dir.display()).into())
+        }
         Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
     }
 }
@@ -112,11 +114,11 @@ impl OfflineServer {
         Ok((server, connection))
     }
 
-    fn startup_error(&self) -> String {
+    fn startup_error(&self) -> Error {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n");
-        format!("the server failed to start:\n{last}")
+        format!("the server failed to start:\n{last}").into()
     }
 
     /// Shuts the server down gracefully.
@@ -128,12 +130,12 @@ impl OfflineServer {
             match self.child.try_wait() {
                 Ok(Some(status)) if status.success() => return Ok(()),
                 Ok(Some(status)) => {
-                    return Err(format!("the server exited with {status}; see {}", self.log.display()));
+                    return Err(format!("the server exited with {status}; see {}", self.log.display()).into());
                 }
                 _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
-        Err("timed out waiting for the server to stop".to_owned())
+        Err("timed out waiting for the server to stop".into())
     }
 }
 

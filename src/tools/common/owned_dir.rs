@@ -78,7 +78,8 @@ impl OwnedDirectory {
                 "{} is not a {} and is not empty (it contains {entry}); choose a new or empty directory",
                 path.display(),
                 layout.description
-            )),
+            )
+            .into()),
             _ => Ok(listing),
         }
     }
@@ -123,7 +124,8 @@ impl OwnedDirectory {
                     "{} is a symbolic link, which is not followed; remove it or choose another \
                      directory",
                     entry.path().display()
-                ));
+                )
+                .into());
             } else if kind.is_dir() && is_directory {
                 self.walk(&name, listing)?;
                 listing.directories.push(name);

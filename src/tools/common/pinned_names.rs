@@ -6,7 +6,7 @@ use tidemark_engine::binary_struct;
 use tidemark_meta::ClusterMeta;
 
 use super::metadata::Schema;
-use crate::Result;
+use crate::{Error, Result};
 
 /// The ids of databases and retention policies, which share one sequence, with their earlier names.
 #[derive(Clone, Default)]
@@ -75,10 +75,10 @@ impl PinnedNames {
     pub(crate) fn check(&self, target: &ClusterMeta) -> Result<()> {
         let check = |kind: &str, id: u64, new: &str| {
             self.names.iter().find(|it| it.0 == id && it.1 != new).map_or(Ok(()), |(_, old)| {
-                Err(format!(
+                Err(Error::from(format!(
                     "{kind}{old} was renamed to {new} during the restore or import; rename it back and run \
                      the same command again"
-                ))
+                )))
             })
         };
         for database in target.databases.iter().filter(|_| target.cluster_id == self.cluster_id) {
@@ -103,8 +103,10 @@ mod tests {
         let schema = Schema { databases, ..Schema::default() };
         let pinned = PinnedNames::new(&schema, &meta("a1.r2 b3"));
         let check = |target: &str| pinned.check_names_in(&schema, &meta(target));
-        assert!(check("b1.r2 a3").unwrap_err().starts_with("database a was renamed to b"));
-        assert!(check("a1.s2.r4").unwrap_err().starts_with("retention policy a.r was renamed to s"));
+        assert!(check("b1.r2 a3").unwrap_err().message().starts_with("database a was renamed to b"));
+        assert!(
+            check("a1.s2.r4").unwrap_err().message().starts_with("retention policy a.r was renamed to s")
+        );
         assert_eq!(check("a1.r2 c3"), Ok(()));
         assert_eq!(check("a4.r5"), Ok(()));
         assert_eq!(pinned.check_names_in(&schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }), Ok(()));

@@ -37,8 +37,8 @@ impl Plan {
         self.lines.push((kind, text.into()));
     }
 
-    pub(crate) fn extend(&mut self, kind: Line, texts: impl IntoIterator<Item = String>) {
-        self.lines.extend(texts.into_iter().map(|text| (kind, text)));
+    pub(crate) fn extend(&mut self, kind: Line, texts: impl IntoIterator<Item = impl ToString>) {
+        self.lines.extend(texts.into_iter().map(|text| (kind, text.to_string())));
     }
 
     /// Prints the plan and, unless this is a dry run, calls `run` with whether nothing is missing from it.
@@ -76,7 +76,7 @@ impl Plan {
         }
         match conflicts.is_empty() {
             true => Ok(self.lines.iter().all(|(kind, _)| *kind != Line::Missing)),
-            false => Err(format!("nothing was changed{conflicts}")),
+            false => Err(format!("nothing was changed{conflicts}").into()),
         }
     }
 }

@@ -23,7 +23,8 @@ pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
         return Err(format!(
             "no target: add -host {DEFAULT_HOST} for a running server, or -config FILE for a stopped one; to \
              restore into {target}, create that directory first"
-        ));
+        )
+        .into());
     }
     Ok(target)
 }
@@ -33,7 +34,9 @@ pub(crate) fn only_database<'a>(names: impl Iterator<Item = &'a String>) -> Resu
     let names = BTreeSet::from_iter(names.filter(|name| *name != MONITOR_DATABASE));
     match (names.first(), names.len()) {
         (Some(name), 1) => Ok((*name).clone()),
-        (_, count) => Err(format!("-newdb requires -database, because the backup has {count} databases")),
+        (_, count) => {
+            Err(format!("-newdb requires -database, because the backup has {count} databases").into())
+        }
     }
 }
 
@@ -48,8 +51,7 @@ pub(crate) fn subscription_choice(
 
 /// Creates a temporary directory in `-work`, or else in a stopped server's data directory or the usual place.
 pub(crate) fn temp_dir(target: &Target, args: &RestoreArgs) -> Result<TempDir> {
-    let new_in =
-        |dir: &Path| TempDir::new_in(dir).map_err(|error| format!("{error}; choose another with -work"));
+    let new_in = |dir: &Path| TempDir::new_in(dir).map_err(|error| error.advice("choose another with -work"));
     if let Some(dir) = &args.work {
         return std::fs::create_dir_all(dir)
             .map_err(failed_to("create directory", dir))
@@ -58,7 +60,8 @@ pub(crate) fn temp_dir(target: &Target, args: &RestoreArgs) -> Result<TempDir> {
     // The data directory may not exist yet.
     let parent =
         target.data_dir().filter(|_| !args.dry_run).and_then(|it| it.ancestors().find(|it| it.is_dir()));
-    let usual = || TempDir::new().map_err(|error| format!("{error}, or choose one with -work"));
+    let usual =
+        || TempDir::new().map_err(|error| error.reword(|it| format!("{it}, or choose one with -work")));
     parent.and_then(|dir| new_in(dir).ok()).map_or_else(usual, Ok)
 }
 

@@ -29,7 +29,8 @@ fn check(expected: &OnceLock<(u64, String)>, node: &Connection, id: u64) -> Resu
         (first_id, first_url) => Err(format!(
             "{first_url} and {url} belong to different clusters ({first_id} and {id}); list only the nodes \
              of one cluster in -host"
-        )),
+        )
+        .into()),
     }
 }
 
@@ -67,17 +68,17 @@ fn identify(node: &Connection) -> Result<Option<u64>> {
     };
     if failure.is_permanent() {
         let explanation = explain_refusal(target, version.as_deref(), &failure);
-        return Err(explanation.unwrap_or_else(|| format!("{url} refused the request: {reason}")));
+        return Err(explanation.unwrap_or_else(|| format!("{url} refused the request: {reason}").into()));
     }
     errln!("note: {url} is unreachable, so its cluster was not checked: {reason}");
     Ok(None)
 }
 
-fn cluster_id(node: &Connection) -> std::result::Result<u64, RequestError> {
+fn cluster_id(node: &Connection) -> Result<u64, RequestError> {
     let (node, format) = (node.with_timeout(METADATA_TIMEOUT), FORMAT.to_string());
     let bytes = node.exchange("GET", "move/catalogue", &[("format", &format)], None)?;
     let meta = decode_meta(&bytes).map_err(|error| {
-        RequestError::Unreachable(format!("invalid metadata from the server: {}", error.0))
+        RequestError::Unreachable(format!("invalid metadata from the server: {}", error.0).into())
     })?;
     Ok(meta.cluster_id)
 }

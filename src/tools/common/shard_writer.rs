@@ -11,7 +11,7 @@ use tidemark_engine::tsm::{FieldId, TsmWriter};
 use tidemark_meta::data::shard_position;
 use tidemark_model::FieldType;
 
-use crate::{Result, to_message};
+use crate::{Result, engine_error};
 
 /// Rows with up to this many fields need no heap allocation.
 pub(crate) const INLINE_FIELDS: usize = 8;
@@ -85,7 +85,7 @@ impl ShardWriters {
         self.current = (shard, at);
         let open_file = &mut self.shards[shard][at];
         key.clone_into(&mut open_file.last_key);
-        open_file.writer.begin_series(key).map_err(to_message)
+        open_file.writer.begin_series(key).map_err(engine_error)
     }
 
     /// Appends rows to the current series.
@@ -99,21 +99,22 @@ impl ShardWriters {
             .iter()
             .map(|(name, field_type, column)| (writer.intern_field(name, *field_type), *column))
             .collect();
-        writer.write_rows(times, &columns).await.map_err(to_message)
+        writer.write_rows(times, &columns).await.map_err(engine_error)
     }
 
     async fn create_file(&mut self, shard: usize) -> Result<OpenFile> {
         let number = self.files_created;
         self.files_created += 1;
         let name = format!("{}-{number}.tsm", self.file_prefix);
-        let writer = TsmWriter::create(&self.disk, &name, CompressionTier::Hot).await.map_err(to_message)?;
+        let writer =
+            TsmWriter::create(&self.disk, &name, CompressionTier::Hot).await.map_err(engine_error)?;
         Ok(OpenFile { writer, file: ShardFile { shard, name, number }, last_key: Vec::new() })
     }
 
     async fn finish_file(&mut self, open_file: OpenFile) -> Result<()> {
         // Give the file no write versions, so that a point that the server already has takes precedence over
         // the uploaded one.
-        if open_file.writer.finish((0, 0), (0, 0)).await.map_err(to_message)?.is_some() {
+        if open_file.writer.finish((0, 0), (0, 0)).await.map_err(engine_error)?.is_some() {
             self.finished_files.push(open_file.file);
         }
         Ok(())

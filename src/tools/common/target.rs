@@ -38,7 +38,7 @@ impl Target {
     pub(crate) fn running(host: &str, login: &Login) -> Result<Self> {
         let client = AdminClient::new(connect(host, login)?)?;
         if client.is_previous_release()? {
-            return Err("the server runs release 0.1.1 or an earlier one; upgrade it first".to_owned());
+            return Err("the server runs release 0.1.1 or an earlier one; upgrade it first".into());
         }
         Ok(Self { meta: client.metadata()?, server: Server::Running(client) })
     }
@@ -60,14 +60,16 @@ impl Target {
             return Err(format!(
                 "failed to read {}; run `tidemarkd inspect verify`",
                 config.meta.dir.display()
-            ));
+            )
+            .into());
         }
         if meta.nodes.len() > 1 {
             return Err(format!(
                 "{} belongs to one of the {} nodes of a cluster; start the cluster, and use -host",
                 config.data.dir.display(),
                 meta.nodes.len()
-            ));
+            )
+            .into());
         }
         Ok(Self { meta: ClusterMeta::clone(&meta), server: Server::Stopped { config_path, config } })
     }

@@ -24,7 +24,7 @@ impl TempDir {
             Some(dir) => Self::new_in(Path::new(&dir)),
             None => Self::new_in(Path::new("/var/tmp")).or_else(|_| Self::new_in(Path::new("/tmp"))),
         };
-        created.map_err(|error| format!("{error}; set TMPDIR to a writable directory"))
+        created.map_err(|error| error.advice("set TMPDIR to a writable directory"))
     }
 
     pub(crate) fn new_in(parent: &Path) -> Result<Self> {

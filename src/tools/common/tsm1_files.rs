@@ -17,7 +17,7 @@ use super::field_types::{PREFERENCE, Types};
 use crate::tsm1::key;
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::select_values;
-use crate::{Result, failed_to, to_message};
+use crate::{Result, engine_error, failed_to};
 
 /// Values of a series that are held in memory. A file can have 65 million values of one key.
 const VALUES_MAX: usize = 4 << 20;
@@ -101,9 +101,9 @@ struct Output {
 
 impl Output {
     async fn add_shard(&mut self, disk: &BlockingDisk, dir: &str) -> Result<()> {
-        let mut reader = RowReader::open(disk, dir, None, TimeRange::ALL).await.map_err(to_message)?;
+        let mut reader = RowReader::open(disk, dir, None, TimeRange::ALL).await.map_err(engine_error)?;
         let mut part = SeriesPart::default();
-        while let Some((series, rows)) = reader.next().await.map_err(to_message)? {
+        while let Some((series, rows)) = reader.next().await.map_err(engine_error)? {
             if series != part.series || part.values >= VALUES_MAX {
                 self.add_part(part)?;
                 part = SeriesPart { series: series.to_vec(), ..SeriesPart::default() };

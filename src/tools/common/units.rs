@@ -35,7 +35,7 @@ pub(crate) fn format_time(time: i64) -> String {
 pub(crate) fn parse_time(name: &str, text: &str) -> Result<i64> {
     let time = DateTime::parse_from_rfc3339(text).ok().and_then(|time| time.timestamp_nanos_opt());
     time.ok_or_else(|| {
-        format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}")
+        format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}").into()
     })
 }
 
@@ -51,6 +51,7 @@ pub(crate) fn parse_period(name: &str, text: &str) -> Result<i64> {
     });
     total.filter(|_| !text.is_empty()).ok_or_else(|| {
         format!("invalid duration for -{name} (expected hours, days or weeks, as in 36h, 2d or 1w): {text}")
+            .into()
     })
 }
 

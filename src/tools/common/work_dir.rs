@@ -68,7 +68,7 @@ impl WorkDir {
                 Ok(Self { directory, owner, _lock: lock })
             }
             Err(TryLockError::WouldBlock) => {
-                Err(format!("work directory {} is in use by another import or restore", dir.display()))
+                Err(format!("work directory {} is in use by another import or restore", dir.display()).into())
             }
             Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
         }

@@ -29,7 +29,7 @@ pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
     match &args.backup {
         Some(backup) => export_backup(backup, args),
         None if args.choice != SnapshotChoice::default() => {
-            Err("the flags that choose a snapshot require -backup".to_owned())
+            Err("the flags that choose a snapshot require -backup".into())
         }
         None => export_server(args),
     }
@@ -102,7 +102,7 @@ fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
     let checkout = Checkout::new(TempDir::new_in(&args.dir)?);
     for (group, snapshot, shard) in selected.shards(&meta) {
         let read = selected.read_shard(&checkout, (snapshot, shard), Verification::Required);
-        for problem in read.map_or_else(|error| vec![error], |read| read.problems) {
+        for problem in read.map_or_else(|error| vec![error.to_string()], |read| read.problems) {
             outln!("MISSING: {group}: {problem}");
             is_complete = false;
         }
@@ -116,7 +116,7 @@ fn require_empty(dir: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => true,
         Err(error) => return Err(failed_to("list", dir)(error)),
     };
-    if is_empty { Ok(()) } else { Err(format!("cannot export: {} is not empty", dir.display())) }
+    if is_empty { Ok(()) } else { Err(format!("cannot export: {} is not empty", dir.display()).into()) }
 }
 
 /// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use flate2::read::GzDecoder;
 
 use super::merged_input::Diagnostics;
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 const COPY_BYTES: usize = 256 << 10;
 
@@ -25,7 +25,7 @@ enum UnpackError {
     /// The archive is corrupt or unreadable.
     Read(io::Error),
     /// The work directory cannot store a file, for example because its disk is full.
-    Write(String),
+    Write(Error),
 }
 
 impl From<io::Error> for UnpackError {

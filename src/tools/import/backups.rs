@@ -20,7 +20,7 @@ use super::inventory::{
 use super::source::{entries, modified_at, read_metadata_file};
 use super::version;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 /// The format of `TIME`.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
@@ -151,7 +151,7 @@ pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Re
         portable
             .retain(|(name, _)| name.portable_time().and_then(parse_time).is_some_and(|time| time <= until));
         if portable.is_empty() {
-            return Err(format!("{} has no portable backup that is as old as -time", dir.display()));
+            return Err(format!("{} has no portable backup that is as old as -time", dir.display()).into());
         }
     }
     let mut inventory = match portable.is_empty() {
@@ -197,7 +197,8 @@ fn read_newest(
 fn read_manifest(path: &Path) -> Result<Manifest> {
     let manifest: Manifest =
         serde_json::from_slice(&read_metadata_file(path)?).map_err(failed_to("parse", path))?;
-    let invalid = |name: &str| Err(format!("{} is corrupt: unexpected file name {name:?}", path.display()));
+    let invalid =
+        |name: &str| Err(format!("{} is corrupt: unexpected file name {name:?}", path.display()).into());
     if manifest.meta.file_name.contains('/') {
         return invalid(&manifest.meta.file_name);
     }
@@ -268,9 +269,11 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     let unlisted: Vec<_> = unlisted.collect();
     let newest = read_newest(&metadata_paths, database, PortableMeta::read);
     let first_unlisted = unlisted.first().map(|(.., message)| message.clone());
-    let with_cause = |error: String| first_unlisted.iter().fold(error, |error, cause| error + "\n" + cause);
+    let with_cause = |error: Error| {
+        first_unlisted.iter().fold(error, |error, cause| error.reword(|it| format!("{it}\n{cause}")))
+    };
     let (at, mut metadata) = newest
-        .and_then(|newest| newest.ok_or_else(|| format!("{} has no manifest", dir.display())))
+        .and_then(|newest| newest.ok_or_else(|| format!("{} has no manifest", dir.display()).into()))
         .map_err(with_cause)?;
     match manifests[..=at].iter().rposition(|(.., omits_users)| !omits_users) {
         Some(older) if older < at => {
@@ -391,7 +394,7 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
     let no_metadata =
         || format!("{} does not exist", dir.join(format!("meta.{newest_increment:02}")).display());
     if metadata_paths.range(newest_increment..).next().is_none() {
-        return Err(no_metadata());
+        return Err(no_metadata().into());
     }
     let mut metadata_paths: Vec<PathBuf> = metadata_paths.into_values().collect();
     let (at, metadata) = read_newest(&metadata_paths, database, read_legacy_meta)?.ok_or_else(no_metadata)?;

@@ -35,7 +35,7 @@ use crate::common::delivery::deliver;
 use crate::common::shard_groups::subtract;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::temp_dir::TempDir;
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
@@ -327,13 +327,13 @@ async fn write(
 async fn verify(disk: &BlockingDisk, files: &[ShardFile], fields: &Fields) -> Result<()> {
     let mut output_checksums: HashMap<(Vec<u8>, Vec<u8>), Checksum> = HashMap::new();
     for file in files {
-        read_back(disk, &file.name, &mut output_checksums).await.map_err(|error| error.to_string())?;
+        read_back(disk, &file.name, &mut output_checksums).await.map_err(Error::other)?;
     }
     for Measurement { name, fields } in &fields.measurements {
         for (field, state) in fields {
             if output_checksums.remove(&(name.clone(), field.clone())).unwrap_or_default() != state.checksum {
                 let (field, name) = (field.escape_ascii(), name.escape_ascii());
-                return Err(format!("BUG: the new files have other values of field {field} of {name}"));
+                return Err(format!("BUG: the new files have other values of field {field} of {name}").into());
             }
         }
     }

@@ -82,7 +82,8 @@ impl Dirs {
                 "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
                  its configuration file, or a backup directory",
                 path.display()
-            ));
+            )
+            .into());
         }
         Ok(dirs)
     }
@@ -167,7 +168,8 @@ fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), 
                         "shard {} uses a storage engine from before InfluxDB 0.11; convert it with that \
                          release's `influx_tsm` first",
                         path.display()
-                    ));
+                    )
+                    .into());
                 }
                 let relative = PathBuf::from_iter([&database, &policy, &name]);
                 shards.extend(path.is_dir().then(|| ((location(&database, &policy), id), relative)));

@@ -195,8 +195,12 @@ impl Importer<'_> {
                     outln!("[{number}/{count}] {group}: {result} in {}", format_duration(elapsed));
                 } else if let Ok(Err(error)) | Err(error) = &recorded {
                     drop(job_queue.drain());
-                    first_error
-                        .get_or_insert(format!("{group}: {error}\nrun the same command again to resume"));
+                    first_error.get_or_insert(
+                        error
+                            .clone()
+                            .context(group)
+                            .reword(|it| format!("{it}\nrun the same command again to resume")),
+                    );
                     if recorded.is_ok() {
                         break;
                     }

@@ -17,7 +17,7 @@ use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
 use crate::tsm1::{Corruption, key};
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 /// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
 const WAL_BYTES_MAX: usize = 48 << 20;
@@ -120,11 +120,13 @@ impl Inputs {
                 let Some(run) = run.get(run_index) else { continue };
                 let TimedValues { times, values } = run.sorted_and_deduplicated();
                 if !writer.add(key, &times, &values).map_err(failed_to("write", &path))? {
-                    return Err(format!("{}: the WAL has too many values for one series", path.display()));
+                    return Err(
+                        format!("{}: the WAL has too many values for one series", path.display()).into()
+                    );
                 }
             }
             writer.finish().map_err(failed_to("write", &path))?;
-            let file = TsmFile::open(&path).map_err(|corruption| corruption.to_string())?;
+            let file = TsmFile::open(&path).map_err(Error::other)?;
             self.inputs.push(Input::File { file, deleted: DeletedRanges::new() });
         }
         Ok(())

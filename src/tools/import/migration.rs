@@ -148,7 +148,7 @@ impl Migration {
                 "nothing was changed; add missing values by leaving out -finish and -verify, or, if \
                         the import skipped them or clients have changed them, finish with -ignore-missing \
                         and without -verify"
-                    .to_owned(),
+                    .into(),
             );
         }
         if self.compared.is_some()
@@ -157,7 +157,7 @@ impl Migration {
         {
             return Err("nothing was changed, because a window of a continuous query ended during the \
                         comparison; run the same command again"
-                .to_owned());
+                .into());
         }
         let name = work.path().file_name().unwrap_or_default().display();
         let mut skipped =

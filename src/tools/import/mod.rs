@@ -59,13 +59,13 @@ pub(crate) use self::restore::restore_influxdb_backup;
 use self::source::Source;
 use self::state::State;
 use self::step::{Pass, Step};
-use crate::Result;
 use crate::common::login::is_unreachable;
 use crate::common::metadata::plan_containers;
 use crate::common::offline_server::is_locked;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
 use crate::common::work_dir::{STATE_FILE, WorkDir};
+use crate::{Error, Result};
 
 /// The default work directory of an import into a stopped server, inside the data directory. It exists only
 /// while an import is incomplete, which the container's entrypoint checks, so the state file is next to it.
@@ -127,7 +127,7 @@ fn plans_without_target(args: &ImportArgs, step: Step) -> bool {
 }
 
 /// The dry run without a target.
-fn describe_source(source: &Source, step: Step, error: &str, mut plan: Plan) -> Result<bool> {
+fn describe_source(source: &Source, step: Step, error: &Error, mut plan: Plan) -> Result<bool> {
     plan.push(Line::Target, format!("not checked, so this plan is for an empty server: {error}"));
     let meta = ClusterMeta::default();
     plan_containers(&source.schema, &meta, &mut plan);

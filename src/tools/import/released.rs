@@ -10,13 +10,14 @@
 use std::fs;
 use std::path::Path;
 
+use tidemark_client::internal::reports_changed_source;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact};
 use tidemark_engine::index::fields::FieldDefinition;
 
 use super::skipped::SkippedFile;
 use super::state::{Entry, MeasurementTotals, Progress, TaskId, TaskRecord};
 use crate::common::work_dir::WorkDir;
-use crate::{Result, failed_to};
+use crate::{Error, Result, failed_to};
 
 /// The fingerprint, totals and losses, and then the notes, size and whether any value is out of range.
 type Record = ((u64, Vec<MeasurementTotals>, Vec<String>), (Vec<String>, u64, bool));
@@ -31,7 +32,8 @@ pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
             "an earlier release was interrupted while it computed missed windows; drop the continuous \
              queries that it created, delete {}, and run the command again",
             dir.join(name).display()
-        ));
+        )
+        .into());
     }
     let mut entries = Vec::new();
     for path in files.iter().map(|name| dir.join(name)) {
@@ -81,7 +83,7 @@ fn read_task(cluster: u64, name: &str, bytes: &[u8]) -> Option<Entry> {
         decode_exact::<(Record, Completion)>(bytes).or_else(without_types).ok()?;
     let record = TaskRecord {
         is_done: completion.is_some(),
-        may_differ: notes.iter().any(|note| note.contains("the source changed")),
+        may_differ: notes.iter().any(|note| reports_changed_source(note)),
         fingerprint,
         measurements,
         field_checksum: None,
@@ -101,9 +103,10 @@ fn load_or_default<T: BinaryCodec + Default>(path: &Path) -> Result<T> {
     if path.exists() { load(path) } else { Ok(T::default()) }
 }
 
-fn corrupt(path: &Path) -> String {
+fn corrupt(path: &Path) -> Error {
     format!(
         "{} is corrupt; restore it, or use another -work, which brings deleted points back",
         path.display()
     )
+    .into()
 }

@@ -38,7 +38,9 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
         ("end", args.end.is_some()),
     ];
     if let Some((name, _)) = unsupported.into_iter().find(|(_, is_given)| *is_given) {
-        return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
+        return Err(
+            format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()).into()
+        );
     }
     let until = args.choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
     let scope = Scope::from_flags(&args.selection, None, None)?;
@@ -126,7 +128,7 @@ fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<(
     let Scope { database, policy, .. } = &scope;
     source.schema.select(database.as_deref(), policy.as_deref());
     if source.schema.databases.is_empty() {
-        return Err(format!("the backup has nothing in {scope}"));
+        return Err(format!("the backup has nothing in {scope}").into());
     }
     let is_selected = |place: &str| {
         place.is_empty()
@@ -146,7 +148,7 @@ fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<(
     }
     // influxd saves all metadata, even if it backs up the shards of only one database.
     if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
-        return Err(format!("the backup has the metadata of {scope}, but none of its shards"));
+        return Err(format!("the backup has the metadata of {scope}, but none of its shards").into());
     }
     source
         .unlisted
@@ -156,7 +158,7 @@ fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<(
 
 fn rename(source: &mut Source, NewNames { database, policy }: NewNames<'_>) -> Result<Vec<String>> {
     if policy.is_some() && source.schema.databases.iter().any(|database| database.policies.len() > 1) {
-        return Err("-newrp requires -rp, because the backup has several retention policies".to_owned());
+        return Err("-newrp requires -rp, because the backup has several retention policies".into());
     }
     for group in &mut source.groups {
         database.inspect(|name| (*name).clone_into(&mut group.database));

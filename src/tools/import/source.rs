@@ -204,7 +204,10 @@ pub(super) fn read_metadata_file(path: &Path) -> Result<Vec<u8>> {
     let (file, mut bytes) = (File::open(path).map_err(failed_to("open", path))?, Vec::new());
     file.take(METADATA_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed_to("read", path))?;
     match bytes.len() as u64 > METADATA_BYTES_MAX {
-        true => Err(format!("{} exceeds the size limit of {} MiB", path.display(), METADATA_BYTES_MAX >> 20)),
+        true => {
+            Err(format!("{} exceeds the size limit of {} MiB", path.display(), METADATA_BYTES_MAX >> 20)
+                .into())
+        }
         false => Ok(bytes),
     }
 }

@@ -176,7 +176,8 @@ impl State {
             return Err(format!(
                 "another import has changed {}; run the same command again",
                 self.path.display()
-            ));
+            )
+            .into());
         }
         self.cluster = cluster;
         let clusters = self.other_clusters.iter().chain([(&cluster, &self.progress)]);

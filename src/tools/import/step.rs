@@ -52,6 +52,6 @@ impl Step {
             _ if verify => return Ok(Self::Verify),
             _ => return Ok(Self::Import { pass: Pass::Resume, verify }),
         };
-        Err(refusal.to_owned())
+        Err(refusal.into())
     }
 }

@@ -25,7 +25,9 @@ const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and l
 /// Fails if the flag asks for 2.x files.
 pub(super) fn check_flag(args: &ImportArgs) -> Result<()> {
     match args.influxdb_version {
-        Some(InfluxdbVersion::V2) => Err(format!("the files of InfluxDB 2.x are not supported; {ADVICE}")),
+        Some(InfluxdbVersion::V2) => {
+            Err(format!("the files of InfluxDB 2.x are not supported; {ADVICE}").into())
+        }
         Some(InfluxdbVersion::V1) | None => Ok(()),
     }
 }
@@ -40,7 +42,8 @@ pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> R
                 "nothing was changed, because {} is from InfluxDB 2.x, so the 1.x files may lack everything \
                  since an upgrade; to use them anyway, add -influxdb-version 1; for the 2.x data, {ADVICE}",
                 found.display()
-            ));
+            )
+            .into());
         }
         (Some(found), Some(_)) => {
             plan.push(Line::LeftOut, format!("the files of InfluxDB 2.x, such as {}", found.display()));
@@ -73,13 +76,14 @@ pub(super) fn refuse_alone(source: &Path, storage: &[&Path]) -> Result<()> {
             "{} is not an InfluxDB 1.x server or backup, and {}",
             source.display(),
             unsupported(&found)
-        ))
+        )
+        .into())
     })
 }
 
 /// Fails if `dir` has a 2.x backup.
 pub(super) fn refuse_in(dir: &Path) -> Result<()> {
-    any_bolt_file(dir).map_or(Ok(()), |found| Err(unsupported(&found)))
+    any_bolt_file(dir).map_or(Ok(()), |found| Err(unsupported(&found).into()))
 }
 
 /// Returns the time in the names of a 2.x backup's files, if `name` is its Bolt database.

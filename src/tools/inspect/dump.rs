@@ -15,7 +15,7 @@ use crate::{Result, failed_to};
 pub(crate) fn run(path: &Path, with_values: bool) -> Result<bool> {
     let absolute = path.canonicalize().map_err(failed_to("resolve", path))?;
     if !absolute.is_file() {
-        return Err(format!("{}: expected a TSM file, found a directory", path.display()));
+        return Err(format!("{}: expected a TSM file, found a directory", path.display()).into());
     }
     let dir = absolute.parent().unwrap_or(Path::new("/"));
     let (disk, corruptions) = (BlockingDisk::new(dir), CorruptionLog::new(dir));

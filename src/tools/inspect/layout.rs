@@ -26,7 +26,7 @@ use crate::repository::scope::{Group, Scope, policies};
 use crate::repository::{Repository, has_history};
 use crate::select::{Request, Selected, combine};
 use crate::storage::Access;
-use crate::{Result, to_message};
+use crate::{Result, engine_error};
 
 /// The directories and metadata of a stopped server or a backup.
 pub(crate) struct DataLayout {
@@ -75,7 +75,7 @@ impl DataLayout {
 
     fn locate(dir: Option<&Path>, args: &InspectArgs, scope: Scope) -> Result<Self> {
         let dir = match (dir, args.choice != SnapshotChoice::default()) {
-            (None, true) => return Err("the flags that choose a snapshot require a repository".to_owned()),
+            (None, true) => return Err("the flags that choose a snapshot require a repository".into()),
             (None, false) => return Self::configured(args.config.as_ref(), scope),
             (Some(dir), false) if !has_history(dir)? && !dir.join(METADATA_KEY).is_file() => dir,
             (Some(dir), _) => return Self::open_snapshots(dir, &args.choice, scope),
@@ -85,7 +85,9 @@ impl DataLayout {
         let meta = meta.into_iter().find(|meta| meta.join("journal").is_dir());
         match meta.filter(|_| dir.join("data").is_dir() || dir.join("wal").exists()) {
             Some(meta) => Self::open_server(dir, &meta, scope),
-            None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
+            None => {
+                Err(format!("{} is neither a backup nor a server's data directory", dir.display()).into())
+            }
         }
     }
 
@@ -97,7 +99,8 @@ impl DataLayout {
             return Err(format!(
                 "{}: no metadata found; use -config to select another server",
                 dir.display()
-            ));
+            )
+            .into());
         }
         let (layout, wal_dir) = (Self::open_server(&config.data.dir, dir, scope)?, &config.data.wal_dir);
         let [linked, configured] = [&layout.location.join("wal"), wal_dir].map(|it| it.canonicalize().ok());
@@ -191,7 +194,7 @@ impl DataLayout {
 
     /// Returns the numeric entry names of a directory in ascending order, or none if it does not exist.
     pub(crate) fn numeric_entries(&self, dir: &str) -> Result<Vec<u64>> {
-        let entries = block_on(self.disk.list(dir)).map_err(to_message)?;
+        let entries = block_on(self.disk.list(dir)).map_err(engine_error)?;
         let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
         numbers.sort_unstable();
         Ok(numbers)

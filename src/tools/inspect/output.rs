@@ -14,7 +14,7 @@ use crate::Result;
 pub(crate) fn ignore_broken_pipe(written: io::Result<()>) -> Result<()> {
     match written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(format!("failed to write output: {error}"))
+            Err(format!("failed to write output: {error}").into())
         }
         _ => Ok(()),
     }

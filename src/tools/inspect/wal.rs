@@ -16,7 +16,7 @@ use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
 use super::layout::{DataLayout, Shard};
 use crate::repository::legacy::shard_dir;
-use crate::{Result, to_message};
+use crate::{Result, engine_error};
 
 /// Memory budget for the replay.
 const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
@@ -63,7 +63,7 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
         if layout.manifest(&Shard { id, group: None }).is_none() {
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
             // The overlay only hides the files; the originals are not deleted.
-            block_on(remove_engine_files(&layout.disk, &shard_dir(id), |_| true)).map_err(to_message)?;
+            block_on(remove_engine_files(&layout.disk, &shard_dir(id), |_| true)).map_err(engine_error)?;
         }
         shards.insert(shard.id.0);
     }

@@ -22,7 +22,7 @@ use super::problem::Problem;
 use crate::common::owned_dir::private_file;
 use crate::common::temp_dir::TempDir;
 use crate::storage::Storage;
-use crate::{Result, failed_to};
+use crate::{Error, ErrorKind, Result, engine_error, failed_to};
 
 pub(crate) const FILES_DIR: &str = "files";
 
@@ -93,8 +93,10 @@ pub(crate) fn verify_tsm(path: &Path) -> Result<()> {
     let verified =
         block_on(async { TsmReader::open(&disk, &name, BlockCache::new(0)).await?.verify().await });
     verified.map_err(|error| match error {
-        tidemark_engine::Error::Corrupted { offset, what, .. } => format!("at byte {offset}: {what}"),
-        error => error.to_string(),
+        tidemark_engine::Error::Corrupted { offset, what, .. } => {
+            Error::new(ErrorKind::Corrupt, format!("at byte {offset}: {what}"))
+        }
+        error => engine_error(error),
     })
 }
 
@@ -114,7 +116,7 @@ pub(crate) fn read_through(
                 length += count as u64;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(format!("failed to read {location}: {error}")),
+            Err(error) => return Err(format!("failed to read {location}: {error}").into()),
         }
     }
 }
@@ -147,12 +149,12 @@ pub(super) fn read_file(
         }
     };
     let verified = match (file.checksum, copy.map(Path::to_owned).or(storage.local_path(&file.key))) {
-        _ if length != file.bytes => Err(format!("it has {length} bytes instead of {}", file.bytes)),
+        _ if length != file.bytes => Err(format!("it has {length} bytes instead of {}", file.bytes).into()),
         (None, Some(path)) => verify_tsm(&path),
         (expected, _) if expected == Some(checksum) => Ok(()),
-        _ => Err("checksum mismatch".to_owned()),
+        _ => Err("checksum mismatch".into()),
     };
-    verified.map(|()| checksum).map_err(|reason| Problem::corrupt(&location, &reason))
+    verified.map(|()| checksum).map_err(|reason| Problem::corrupt(&location, reason.message()))
 }
 
 /// Reads a small object into memory.

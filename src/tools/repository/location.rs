@@ -50,7 +50,8 @@ pub(crate) fn reject_server_directory(path: &Path) -> Result<()> {
              outside it",
             path.display(),
             dir.display()
-        ));
+        )
+        .into());
     }
     Ok(())
 }
@@ -72,6 +73,7 @@ pub(super) fn reject_foreign_shards(path: &Path) -> Result<()> {
             "{} links into {}, which belongs to a server or another backup: change the link",
             link.display(),
             root.display()
-        )),
+        )
+        .into()),
     }
 }

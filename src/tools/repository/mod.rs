@@ -35,8 +35,8 @@ use tidemark_meta::directory_kind::BACKUP_MARKER;
 use self::files::{FILES_DIR, move_object, read_object};
 use self::problem::Problem;
 use self::snapshot::Snapshot;
-use crate::Result;
 use crate::storage::{self, Access, LOCKS_DIR, Lock, Object, Storage};
+use crate::{Error, Result};
 
 const SNAPSHOTS_DIR: &str = "snapshots";
 const PRUNED_EXTENSION: &str = "pruned";
@@ -103,7 +103,7 @@ impl Repository {
         if list_entries(&*storage)?.is_empty() {
             let (name, names) = (storage.location(""), storage.top_level_names()?);
             let has = |name: &str| names.iter().any(|other| other == name);
-            return Err(if has(BACKUP_MARKER) || has(legacy::DATA_DIR) {
+            return Err(Error::from(if has(BACKUP_MARKER) || has(legacy::DATA_DIR) {
                 let (snapshots, metadata) =
                     (storage.location(SNAPSHOTS_DIR), storage.location(legacy::METADATA_KEY));
                 format!("{name} has no snapshots: there are none in {snapshots}, and {metadata} is missing")
@@ -111,7 +111,7 @@ impl Repository {
                 format!("{name} is empty or does not exist")
             } else {
                 format!("{name} is not a backup repository")
-            });
+            }));
         }
         if access != Access::Read {
             check_location(&*storage)?;
@@ -151,9 +151,9 @@ impl Repository {
         match <[Entry; 1]>::try_from(entries) {
             Ok([entry]) => Ok(entry),
             Err(none) if none.is_empty() => {
-                Err(format!("{name} has no snapshot {id:?}; see `tidemarkd backup list`"))
+                Err(format!("{name} has no snapshot {id:?}; see `tidemarkd backup list`").into())
             }
-            Err(_) => Err(format!("several snapshots in {name} start with {id}; give the whole ID")),
+            Err(_) => Err(format!("several snapshots in {name} start with {id}; give the whole ID").into()),
         }
     }
 
@@ -269,7 +269,9 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
     for dir in [SNAPSHOTS_DIR, FILES_DIR] {
         // Two repositories could share the target, and a prune would delete the other's files.
         if let Some(link) = storage.local_path(dir).filter(|path| path.is_symlink()) {
-            return Err(format!("{} is a symbolic link; link the whole repository instead", link.display()));
+            return Err(
+                format!("{} is a symbolic link; link the whole repository instead", link.display()).into()
+            );
         }
     }
     let mut names = storage.top_level_names()?;
@@ -279,7 +281,7 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
         return Ok(());
     }
     let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
-        legacy::read_metadata(storage, legacy::METADATA_KEY).err().map(String::from)
+        legacy::read_metadata(storage, legacy::METADATA_KEY).err().map(|problem| problem.to_string())
     } else {
         // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
         let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
@@ -292,7 +294,8 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
         let name = storage.location("");
         Err(format!(
             "{name} is not a backup repository and is not empty ({reason}); choose a new or empty one"
-        ))
+        )
+        .into())
     })
 }
 

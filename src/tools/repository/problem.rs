@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::{Error, ErrorKind};
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Problem {
     message: String,
@@ -58,9 +60,15 @@ impl From<String> for Problem {
     }
 }
 
-impl From<Problem> for String {
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        error.to_string().into()
+    }
+}
+
+impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        problem.message
+        Self::new(if problem.kind == Kind::Corrupt { ErrorKind::Corrupt } else { ErrorKind::Other }, problem)
     }
 }
 

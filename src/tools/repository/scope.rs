@@ -34,7 +34,7 @@ impl Scope {
         );
         if time.is_empty() {
             let (start, end) = (format_time(time.start), format_time(time.end));
-            return Err(format!("the time range is empty: -start {start} is not before -end {end}"));
+            return Err(format!("the time range is empty: -start {start} is not before -end {end}").into());
         }
         Ok(Self { database: name(selection.database()), policy: name(selection.retention_policy()), time })
     }
@@ -81,9 +81,11 @@ impl Scope {
     /// Fails if `meta` lacks the database or retention policy that the scope names.
     pub(crate) fn check_names(&self, meta: &ClusterMeta) -> Result<()> {
         match (&self.database, &self.policy) {
-            (Some(name), _) if meta.database(name).is_none() => Err(format!("database not found: {name}")),
+            (Some(name), _) if meta.database(name).is_none() => {
+                Err(format!("database not found: {name}").into())
+            }
             (_, Some(name)) if self.policies(meta).next().is_none() => {
-                Err(format!("retention policy not found: {name}"))
+                Err(format!("retention policy not found: {name}").into())
             }
             _ => Ok(()),
         }

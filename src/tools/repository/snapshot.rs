@@ -155,7 +155,10 @@ impl Snapshot {
             scope: self.scope.clone(),
             meta: encode_backup_meta(&self.meta),
             stored,
-            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).chain(extension).collect(),
+            missing: shards()
+                .filter_map(|(id, shard)| Some((id, shard.err()?.to_string())))
+                .chain(extension)
+                .collect(),
             checks: self.checks.clone(),
         };
         let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes(), &binary::encode(&body)].concat();
@@ -181,7 +184,7 @@ impl Snapshot {
             let own = gaps.iter().flatten().filter(|(other, _)| *other == id.0);
             (id, Ok(StoredShard { gaps: own.map(|(_, gap)| gap.clone()).collect(), ..shard }))
         });
-        let missing = missing.into_iter().map(|(id, reason)| (id, Err(reason)));
+        let missing = missing.into_iter().map(|(id, reason)| (id, Err(reason.into())));
         let (meta, shards) = (decode_meta(&meta)?, stored.chain(missing).collect());
         Ok(Self { id: id_of(checksum), time, source, scope, meta, shards, checks, loss })
     }
@@ -189,8 +192,8 @@ impl Snapshot {
     pub(crate) fn shard(&self, id: ShardId) -> Result<&StoredShard> {
         match self.shards.get(&id) {
             Some(Ok(shard)) => Ok(shard),
-            Some(Err(reason)) => Err(format!("shard {id} is not in the backup: {reason}")),
-            None => Err(format!("shard {id} is not in the backup")),
+            Some(Err(reason)) => Err(reason.clone().context(format!("shard {id} is not in the backup"))),
+            None => Err(format!("shard {id} is not in the backup").into()),
         }
     }
 
@@ -207,7 +210,7 @@ impl Snapshot {
             Ok(shard) => {
                 shard.is_stale.then(|| format!("shard {id} came from a replica that had not caught up"))
             }
-            Err(reason) => Some(reason),
+            Err(reason) => Some(reason.to_string()),
         }
     }
 

@@ -28,7 +28,7 @@ use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
 use crate::select::{Part, Selected, shard_refs};
-use crate::{Result, to_message};
+use crate::{Error, ErrorKind, Result, engine_error};
 
 /// The pauses before a shard is sent again to a replica that is corrupt, and that the cluster is repairing.
 const REPAIR_WAIT_SECONDS: [u64; 6] = [1, 2, 4, 8, 15, 30];
@@ -92,7 +92,9 @@ impl GroupRestore<'_> {
                         .extend(conflicts.iter().map(|(it, live)| conflict_error(it, *live)));
                     excluded.extend(conflicts.into_iter().map(|(field, _)| field));
                 }
-                Err(problem) => return Ok(GroupOutcome { target_problems: vec![problem], ..outcome }),
+                Err(problem) => {
+                    return Ok(GroupOutcome { target_problems: vec![problem.to_string()], ..outcome });
+                }
             }
         };
         let positions =
@@ -107,14 +109,14 @@ impl GroupRestore<'_> {
                 repair: converted.is_whole,
                 backed_up: files.backed_up.clone(),
             };
-            self.send(group, shard, owner, &files.paths, &request)
+            send(self.target, &self.meta, group, shard, owner, &files.paths, &request)
         };
         for (position, result) in positions.iter().zip(deliver(self.target, group, &positions, &mut install))
         {
             match result {
                 Ok(()) => {
                     outcome.values +=
-                        block_on(summarize(&converted.shards[*position].paths)).map_err(to_message)?.0
+                        block_on(summarize(&converted.shards[*position].paths)).map_err(engine_error)?.0
                 }
                 Err(problem) => {
                     outcome.target_problems.push(format!("shard {}: {problem}", group.shards[*position].id))
@@ -162,8 +164,8 @@ impl GroupRestore<'_> {
                     };
                     Ok((read, files))
                 });
-                let (read, files) = result.unwrap_or_else(|problem| {
-                    converted.problems.push(problem);
+                let (read, files) = result.unwrap_or_else(|problem: Error| {
+                    converted.problems.push(problem.to_string());
                     Default::default()
                 });
                 for (position, path) in files {
@@ -198,9 +200,9 @@ impl GroupRestore<'_> {
         let (disk, measurement) =
             (BlockingDisk::new(checkout.path()), self.selected.request.measurement.as_ref());
         let reader = RowReader::open(&disk, dir, measurement.map(String::as_bytes), time).await;
-        let (mut reader, mut current_key) = (reader.map_err(to_message)?, Vec::new());
+        let (mut reader, mut current_key) = (reader.map_err(engine_error)?, Vec::new());
         let mut writers = ShardWriters::new(disk.clone(), "part", group.shards.len());
-        while let Some((key, mut rows)) = reader.next().await.map_err(to_message)? {
+        while let Some((key, mut rows)) = reader.next().await.map_err(engine_error)? {
             let measurement = series_key::measurement(key);
             remove_fields(&mut rows, excluded.iter().filter(|it| it.measurement == *measurement));
             if rows.is_empty() {
@@ -227,7 +229,7 @@ impl GroupRestore<'_> {
         converted: &Converted,
     ) -> Result<Vec<(FieldDefinition, FieldType)>> {
         let paths = Vec::from_iter(converted.shards.iter().flat_map(|it| &it.paths).cloned());
-        let (fields, mut conflicts) = (block_on(summarize(&paths)).map_err(to_message)?.1, Vec::new());
+        let (fields, mut conflicts) = (block_on(summarize(&paths)).map_err(engine_error)?.1, Vec::new());
         let in_effect = self.target.register_fields(group, &fields)?;
         for (field, live) in fields.iter().zip(&in_effect).filter(|(field, live)| field != live) {
             match hides(field.field_type, live.field_type) {
@@ -237,48 +239,47 @@ impl GroupRestore<'_> {
         }
         Ok(conflicts)
     }
+}
 
-    /// Adds files to one replica.
-    fn send(
-        &self,
-        group: &ShardGroupInfo,
-        shard: &ShardInfo,
-        owner: NodeId,
-        files: &[PathBuf],
-        request: &RestoreRequest,
-    ) -> Result<Installed> {
-        let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
-        let owner = node_name(&self.meta, owner);
-        loop {
-            // Random IDs keep concurrent restores apart.
-            let uploads: Vec<u64> = files.iter().map(|path| RandomState::new().hash_one(path)).collect();
-            files.iter().zip(&uploads).try_for_each(|(path, id)| self.target.upload(replica, *id, path))?;
-            let request = RestoreRequest { uploads, ..request.clone() };
-            let error = match self.target.restore(replica, &request) {
-                Ok(outcome) => {
-                    if outcome.is_repaired {
-                        print_repair(shard, &owner);
-                    }
-                    return Ok(outcome.position);
+/// Adds files to one replica.
+fn send(
+    target: &AdminClient,
+    meta: &ClusterMeta,
+    group: &ShardGroupInfo,
+    shard: &ShardInfo,
+    owner: NodeId,
+    files: &[PathBuf],
+    request: &RestoreRequest,
+) -> Result<Installed> {
+    let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
+    let owner = node_name(meta, owner);
+    loop {
+        // Random IDs keep concurrent restores apart.
+        let uploads: Vec<u64> = files.iter().map(|path| RandomState::new().hash_one(path)).collect();
+        files.iter().zip(&uploads).try_for_each(|(path, id)| target.upload(replica, *id, path))?;
+        let request = RestoreRequest { uploads, ..request.clone() };
+        let error = match target.restore(replica, &request) {
+            Ok(outcome) => {
+                if outcome.is_repaired {
+                    print_repair(shard, &owner);
                 }
-                Err(error) => error,
-            };
-            match (AdminClient::is_corruption(&error), REPAIR_WAIT_SECONDS.get(failures)) {
-                (true, Some(seconds)) if shard.owners.len() > 1 => {
-                    outln!("note: waiting for the cluster to repair shard {} on node {owner}", shard.id);
-                    std::thread::sleep(Duration::from_secs(*seconds));
-                }
-                (true, _) if !request.repair && shard.owners.len() == 1 => {
-                    return Err(format!(
-                        "{error}; to repair it, restore its whole shard group, without -measurement"
-                    ));
-                }
-                // The server may have restarted and lost the uploads, or have lost its response.
-                (false, _) if failures == 0 => {}
-                _ => return Err(format!("node {owner}: {error}")),
+                return Ok(outcome.position);
             }
-            failures += 1;
+            Err(error) => error,
+        };
+        match (error.kind() == ErrorKind::Corrupt, REPAIR_WAIT_SECONDS.get(failures)) {
+            (true, Some(seconds)) if shard.owners.len() > 1 => {
+                outln!("note: waiting for the cluster to repair shard {} on node {owner}", shard.id);
+                std::thread::sleep(Duration::from_secs(*seconds));
+            }
+            (true, _) if !request.repair && shard.owners.len() == 1 => {
+                return Err(error.advice("to repair it, restore its whole shard group, without -measurement"));
+            }
+            // The server may have restarted and lost the uploads, or have lost its response.
+            (false, _) if failures == 0 => {}
+            _ => return Err(error.context(format!("node {owner}"))),
         }
+        failures += 1;
     }
 }
 
@@ -306,7 +307,7 @@ fn remove_fields<'a>(rows: &mut Rows, fields: impl Iterator<Item = &'a FieldDefi
 /// Returns a file with all rows of the shard in `dir`, if it has any.
 fn merge(checkout: &Checkout, dir: &str) -> Result<Option<PathBuf>> {
     let merged = block_on(compact_to_single_file(&BlockingDisk::new(checkout.path()), dir, "merged.tsm"));
-    Ok(merged.map_err(to_message)?.map(|file| checkout.path().join(file)))
+    Ok(merged.map_err(engine_error)?.map(|file| checkout.path().join(file)))
 }
 
 /// Returns the number of values in the files, and their fields.

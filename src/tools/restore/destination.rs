@@ -51,7 +51,8 @@ impl Identities {
                     return Err(format!(
                         "another database seems to have been renamed to {name} after the backup; restore one \
                          -database at a time, and this one with -database {name} -newdb NAME"
-                    ));
+                    )
+                    .into());
                 }
                 continue;
             };
@@ -60,7 +61,8 @@ impl Identities {
                     "database {name} seems to have been renamed to {0} after the backup; choose the target \
                      with -database {name} and either -newdb {name} or -newdb {0}",
                     current.name
-                ));
+                )
+                .into());
             }
             if names.policy.is_some() || names.database.is_some_and(|it| it != current.name) {
                 continue;
@@ -75,14 +77,16 @@ impl Identities {
                              backup; choose the target with -database {name} -retention {policy} and either \
                              -newrp {policy} or -newrp {0}",
                             renamed.name
-                        ));
+                        )
+                        .into());
                     }
                     None if successor.is_some_and(|it| self.was_promoted(policy, id, it.id.0)) => {
                         return Err(format!(
                             "another retention policy seems to have been renamed to {name}.{policy} after \
                              the backup; restore one -retention at a time, and this one with -database \
                              {name} -retention {policy} -newrp NAME"
-                        ));
+                        )
+                        .into());
                     }
                     _ => {}
                 }

@@ -20,7 +20,6 @@ use tidemark_meta::ClusterMeta;
 use tidemark_model::{FieldType, TimeRange};
 
 use super::tasks::Task;
-use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::field_types::{
     PREFERENCE, Types, hides, live_types, preferred, quoted_names, several_types,
@@ -30,6 +29,7 @@ use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
 use crate::select::{Selected, shard_refs};
+use crate::{Error, Result, engine_error};
 
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
     let [field, measurement] = quoted_names(restored);
@@ -64,7 +64,7 @@ impl TypeCheck<'_> {
             match live_types(target, database, policy) {
                 Ok(live) => {
                     let found = self.conflicts(tasks, live, plan);
-                    let found = found.map_err(|error| format!("{database}.{policy}: {error}"))?;
+                    let found = found.map_err(|error| error.context(format!("{database}.{policy}")))?;
                     tasks.iter_mut().for_each(|task| task.excluded.clone_from(&found));
                 }
                 // The restore may be what repairs the target.
@@ -136,11 +136,12 @@ impl TypeCheck<'_> {
                     }
                     let result = read(&BlockingDisk::new(checkout.path()), &shard_dir(shard), part.time);
                     result.map_err(|error| {
-                        format!("failed to read the fields of shard {}: {error}", shard.shard)
+                        engine_error(error)
+                            .context(format!("failed to read the fields of shard {}", shard.shard))
                     })
                 };
                 // Verification leaves out the damaged files, as the restore does.
-                attempt(Verification::Skipped).or_else(|_: String| attempt(Verification::Required))?;
+                attempt(Verification::Skipped).or_else(|_: Error| attempt(Verification::Required))?;
             }
         }
         Ok(())

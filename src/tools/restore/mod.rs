@@ -59,7 +59,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
         check_name(name).map_err(|error| format!("cannot restore under the name {name:?}: {error}"))?;
     }
     if args.replace && args.selection.has_empty_name() {
-        return Err("the selected name is empty; leave its flag out to replace everything".to_owned());
+        return Err("the selected name is empty; leave its flag out to replace everything".into());
     }
     // A directory may hold both kinds.
     let prefers_influxdb = args.portable || !is_backup(&args.dir) && !has_history(&args.dir)?;
@@ -67,10 +67,10 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
         return restore_influxdb_backup(args, &restore_target::open(args)?);
     }
     if args.ignore_missing {
-        return Err("-ignore-missing applies only to backups in InfluxDB's formats".to_owned());
+        return Err("-ignore-missing applies only to backups in InfluxDB's formats".into());
     }
     if args.newrp.is_some() && args.selection.retention_policy().is_empty() && args.shard.is_none() {
-        return Err("-newrp requires -retention".to_owned());
+        return Err("-newrp requires -retention".into());
     }
     let scope = Scope::from_flags(&args.selection, args.start.as_deref(), args.end.as_deref())?;
     let request = Request { scope, measurement: args.measurement.clone(), shard: args.shard.map(ShardId) };

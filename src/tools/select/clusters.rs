@@ -32,7 +32,7 @@ impl<'a> Index<'a> {
         temp_parent: &'a Path,
     ) -> Result<Self> {
         if choice.snapshot.is_some() && choice.time.is_some() {
-            return Err("-snapshot and -time both choose a snapshot; give only one".to_owned());
+            return Err("-snapshot and -time both choose a snapshot; give only one".into());
         }
         let until = choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
         let listed = choice
@@ -54,7 +54,7 @@ impl<'a> Index<'a> {
         clusters.retain(|it| choice.cluster.is_none_or(|id| id == it.0));
         if clusters.is_empty() {
             let absent = || "no snapshot matches -cluster; see `tidemarkd backup list`".to_owned();
-            return Err(unreadable.unwrap_or_else(absent));
+            return Err(unreadable.unwrap_or_else(absent).into());
         }
         let is_chosen = choice.cluster.is_some() || choice.snapshot.is_some();
         Ok(Self { repository, entries, clusters, is_chosen, until, temp_parent })
@@ -89,7 +89,7 @@ impl<'a> Index<'a> {
         results.retain(|(_, found)| Some(found.rank()) == best);
         let refuse = |reason: &str| {
             let flags = Vec::from_iter(results.iter().map(|((_, flag), _)| flag.as_str()));
-            Err(format!("{reason} {}; choose with {}", request.describe(), flags.join(" or ")))
+            Err(format!("{reason} {}; choose with {}", request.describe(), flags.join(" or ")).into())
         };
         let found = match own_result {
             Some(own) if Some(own.rank()) < best => {
@@ -105,7 +105,7 @@ impl<'a> Index<'a> {
             Found::Points(request, snapshots) | Found::Metadata(request, snapshots) => {
                 Ok((request, snapshots))
             }
-            Found::Nothing(reason) => Err(reason),
+            Found::Nothing(reason) => Err(reason.into()),
         }
     }
 

@@ -52,7 +52,8 @@ pub(crate) fn with_groups(selected: &Selected) -> Result<ClusterMeta> {
             return Err(format!(
                 "a newer snapshot covers a part of {group} in snapshot {}; choose one with -snapshot",
                 snapshot.id
-            ));
+            )
+            .into());
         }
         let database = combined.databases.iter_mut().find(|it| it.id == group.database.id);
         let mut policies = database.into_iter().flat_map(|it| &mut Arc::make_mut(it).retention_policies);

@@ -18,7 +18,7 @@ use crate::common::units::format_time;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
 use crate::repository::snapshot::{Snapshot, StoredShard};
-use crate::{Result, failed_to, to_message};
+use crate::{Result, engine_error, failed_to};
 
 /// A shard in a [`Checkout`].
 #[derive(Default)]
@@ -150,10 +150,10 @@ async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: Sha
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
         let merged = compact_to_single_file(&disk, &input.to_string_lossy(), &output).await;
-        let Some(merged) = merged.map_err(to_message)? else { continue };
+        let Some(merged) = merged.map_err(engine_error)? else { continue };
         // A shard's only file is not copied. Moving a link leaves the repository as it is.
         fs::rename(&merged, &path).map_err(failed_to("rename", &path))?;
-        let reader = TsmReader::open(&disk, &output, BlockCache::new(0)).await.map_err(to_message)?;
+        let reader = TsmReader::open(&disk, &output, BlockCache::new(0)).await.map_err(engine_error)?;
         let meta = reader.meta();
         manifest.files.push(FileEntry {
             id: manifest.next_file,

@@ -98,7 +98,7 @@ impl Selector<'_> {
         let load = |entry| {
             self.repository
                 .load(entry)
-                .map_err(|problem| problem.with_advice("choose another with -snapshot"))
+                .map_err(|problem| problem.with_advice("choose another with -snapshot").into())
         };
         // A time in whole seconds, as `backup list` prints it, includes that whole second.
         let until = self

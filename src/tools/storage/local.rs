@@ -103,7 +103,8 @@ impl LocalStorage {
         match locked {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => {
-                Err(format!("{} is in use by another process; wait for it to finish", self.root.display()))
+                Err(format!("{} is in use by another process; wait for it to finish", self.root.display())
+                    .into())
             }
             // Some network file systems have no locks. Only a deletion can do harm without them.
             Err(TryLockError::Error(_)) if access != Access::Delete => Ok(None),

@@ -18,12 +18,12 @@ use crate::Result;
 pub(crate) fn open(location: &Path) -> Result<Box<dyn Storage>> {
     let text = location.to_string_lossy();
     match text.split_once("://").filter(|(scheme, _)| scheme.chars().all(|c| c.is_ascii_alphanumeric())) {
-        _ if text.is_empty() => Err("the location of the backup is empty".to_owned()),
+        _ if text.is_empty() => Err("the location of the backup is empty".into()),
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => Ok(Box::new(s3::S3Storage::new(rest)?)),
         Some((scheme, _)) => {
-            Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX"))
+            Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX").into())
         }
-        None if text.starts_with("s3:") => Err(format!("invalid URL {text}; use s3://BUCKET/PREFIX")),
+        None if text.starts_with("s3:") => Err(format!("invalid URL {text}; use s3://BUCKET/PREFIX").into()),
         None => Ok(Box::new(local::LocalStorage::new(location))),
     }
 }

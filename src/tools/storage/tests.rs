@@ -95,7 +95,10 @@ fn check_locks(storage: &dyn Storage) {
             match storage.lock(wanted) {
                 Ok(_) => assert!(is_compatible, "{wanted:?} was granted during {held:?}"),
                 Err(error) => {
-                    assert!(!is_compatible && error.contains("is in use"), "{held:?}, {wanted:?}: {error}")
+                    assert!(
+                        !is_compatible && error.message().contains("is in use"),
+                        "{held:?}, {wanted:?}: {error}"
+                    )
                 }
             }
         }

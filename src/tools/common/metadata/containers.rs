@@ -156,11 +156,12 @@ fn check_hash(hash: &str) -> Result<()> {
     }
     let cost = hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
     match cost.filter(|_| hash.starts_with("$2")) {
-        None => Err("the password hash is not a bcrypt hash; create the user with a new password".to_owned()),
+        None => Err("the password hash is not a bcrypt hash; create the user with a new password".into()),
         Some(cost) if cost > BCRYPT_COST_MAX => Err(format!(
             "the password's bcrypt cost of {cost} exceeds the maximum of {BCRYPT_COST_MAX}; create the user \
              with a new password"
-        )),
+        )
+        .into()),
         Some(_) => Ok(()),
     }
 }

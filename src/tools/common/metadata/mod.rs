@@ -35,7 +35,7 @@ pub(crate) use self::containers::plan_containers;
 pub(crate) use self::object::Objects;
 pub(crate) use self::queries::Queries;
 pub(crate) use self::subscriptions::plan_subscriptions;
-use crate::Result;
+use crate::{Error, Result};
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.
 pub(crate) const QUERY_DELAY_NS: i64 = 60_000_000_000;
@@ -161,13 +161,13 @@ impl Database {
     /// Parses a continuous query of this database, and qualifies its measurements with the database and the
     /// default retention policy. Fails for any other statement, which corrupt metadata could contain.
     fn parse(&self, query: &ContinuousQuery) -> Result<CreateContinuousQuery> {
-        let mut create = match parse_statement(&query.query).map_err(|error| error.to_string())? {
+        let mut create = match parse_statement(&query.query).map_err(Error::other)? {
             Statement::CreateContinuousQuery(create)
                 if create.name == query.name && create.database == self.name =>
             {
                 create
             }
-            _ => return Err("its text does not create this continuous query".to_owned()),
+            _ => return Err("its text does not create this continuous query".into()),
         };
         for measurement in measurements(&mut create.select) {
             let database = measurement.database.get_or_insert_with(|| self.name.clone());

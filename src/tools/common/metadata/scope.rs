@@ -81,7 +81,7 @@ fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Res
     let mut create = original.parse(query)?;
     let target = create.select.target.as_ref().map(|target| location(&target.measurement));
     if !target.is_some_and(|(database, policy)| database == original.name && original.has_policy(policy)) {
-        return Err("it would write outside the renamed copy".to_owned());
+        return Err("it would write outside the renamed copy".into());
     }
     create.database.clone_from(&copy.name);
     for measurement in measurements(&mut create.select) {
@@ -90,7 +90,7 @@ fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Res
             continue;
         }
         let Some(at) = original.policies.iter().position(|listed| listed.name == policy) else {
-            return Err(format!("{database}.{policy} is not included"));
+            return Err(format!("{database}.{policy} is not included").into());
         };
         measurement.database = Some(copy.name.clone());
         measurement.retention_policy = Some(copy.policies[at].name.clone());

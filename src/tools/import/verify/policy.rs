@@ -7,8 +7,8 @@ use tidemark_model::{SeriesKey, Value};
 use tidemark_shell::connection::Node;
 
 use super::compare::{Collector, Part, Point, Side};
-use super::server::{SERIES_LIMITS, Server, TIME_LIMITS};
-use crate::Result;
+use super::server::Server;
+use crate::{ErrorKind, Result};
 
 /// For fields with these names, InfluxDB returns something other than their values.
 const SYSTEM_FIELDS: [&[u8]; 5] = [b"_name", b"_fieldKey", b"_seriesKey", b"_tagKey", b"_tagValue"];
@@ -38,7 +38,7 @@ impl<'a> PolicyReader<'a> {
             }));
             Ok(())
         });
-        reader.measurements = listed?.map_err(|error| format!("failed to run {statement}: {error}"))?;
+        reader.measurements = listed?.map_err(|error| error.context(format!("failed to run {statement}")))?;
         Ok(reader)
     }
 
@@ -57,15 +57,14 @@ impl<'a> PolicyReader<'a> {
                 }
                 Err(error) => error,
             };
-            let exceeds = |limits: [&str; 2]| limits.iter().any(|limit| error.contains(limit));
-            if exceeds(SERIES_LIMITS) && filters.is_empty() {
+            if error.kind() == ErrorKind::SeriesLimit && filters.is_empty() {
                 tags = self.server.rows(&format!("SHOW TAG KEYS ON {database} FROM {from}"))?.concat();
             }
-            if exceeds(TIME_LIMITS) && time.start + 1 < time.end {
+            if error.kind() == ErrorKind::TimeLimit && time.start + 1 < time.end {
                 let middle = time.start.midpoint(time.end);
                 pieces.push((middle..time.end, filters.clone()));
                 pieces.push((time.start..middle, filters));
-            } else if exceeds(SERIES_LIMITS) && filters.len() < tags.len() * SPLITS_PER_TAG {
+            } else if error.kind() == ErrorKind::SeriesLimit && filters.len() < tags.len() * SPLITS_PER_TAG {
                 let halves = split_series(&tags, filters.len());
                 pieces.extend(halves.map(|half| (time.clone(), [&filters[..], &[half]].concat())));
             } else {
@@ -97,16 +96,17 @@ impl<'a> PolicyReader<'a> {
                 return Err(format!(
                     "InfluxDB cannot read the field {}; compare its files",
                     field.escape_ascii()
-                ));
+                )
+                .into());
             } else if series.get("name").bytes() != part.measurement {
-                return Err("no query selects only this measurement; compare the files".to_owned());
+                return Err("no query selects only this measurement; compare the files".into());
             }
             let tags = series.get("tags").items().as_chunks().0.iter();
             let tags = Vec::from_iter(tags.map(|[name, value]| (name.bytes(), value.bytes())));
             let key = &SeriesKey::build(&part.measurement, &tags).0;
             for row in series.get("values").items() {
                 let &[Node::Integer(time), ref cells @ ..] = row.items() else {
-                    return Err("the response has a row without a time".to_owned());
+                    return Err("the response has a row without a time".into());
                 };
                 for (field, cell) in fields.iter().zip(cells) {
                     let value = &match *cell {

@@ -7,6 +7,7 @@ use tidemark_cli::outln;
 
 use super::Mode;
 use super::compare::{Name, Part, span};
+use crate::Result;
 use crate::common::units::format_time;
 
 /// How many differences and failures are listed: about one screen.
@@ -88,7 +89,7 @@ impl Report {
         self.fail(format!("{}: {error}", self.place(&part.measurement, &part.time)));
     }
 
-    pub(super) fn check<T>(&mut self, part: &Part, read: Result<T, String>) -> Option<T> {
+    pub(super) fn check<T>(&mut self, part: &Part, read: Result<T>) -> Option<T> {
         read.map_err(|error| self.fail_part(part, format!("not compared: {error}"))).ok()
     }
 

@@ -17,10 +17,10 @@ use super::compare::{Comparison, Name, Part, Values, span};
 use super::policy::PolicyReader;
 use super::report::Report;
 use super::server::Server;
-use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::units::parse_time;
+use crate::{Error, Result};
 
 /// How long a difference must persist. A subscription normally forwards a write within milliseconds.
 const PERSISTENCE: Duration = Duration::from_secs(2);
@@ -75,7 +75,7 @@ pub(crate) fn running(url: &str, client: &AdminClient, replace: bool) -> Result<
         copied = report.copied;
         outln!("note: comparing again, because a server was unreachable and forwarded writes may be lost");
     }
-    Err(format!("the comparison was interrupted {PASSES_MAX} times; run the command again"))
+    Err(format!("the comparison was interrupted {PASSES_MAX} times; run the command again").into())
 }
 
 fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
@@ -96,9 +96,11 @@ fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
         Connection::new(Target { address, unix: None, unsafe_ssl, username, password }, WaitHooks::default());
     // Only Tidemark has this route.
     match connection.with_timeout(SETTLE_TIME).exchange("GET", "move/room", &[], None) {
-        Ok(_) => Err(format!("{url} is a Tidemark server; give the URL of the InfluxDB to compare it with")),
+        Ok(_) => {
+            Err(format!("{url} is a Tidemark server; give the URL of the InfluxDB to compare it with").into())
+        }
         Err(RequestError::Rejected { status: ..=428, .. }) => Ok(connection),
-        Err(failure) => Err(format!("failed to reach InfluxDB at {url}: {failure}")),
+        Err(failure) => Err(Error::from(failure).context(format!("failed to reach InfluxDB at {url}"))),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tidemark_shell::connection::{Connection, Node, RequestError, WriteTarget};
 
-use crate::Result;
+use crate::{Error, ErrorKind, Result};
 
 /// Rows per chunk: about 64 MB if each has a string of InfluxDB's maximum size.
 const CHUNK_ROWS: u64 = 1_000;
@@ -17,10 +17,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Attempts after any other error, because a server that is shutting down reports many kinds.
 const ATTEMPTS: u32 = 3;
-
-/// Parts of the errors for which a query needs a shorter time range, or fewer series.
-pub(super) const TIME_LIMITS: [&str; 2] = ["max-select-point", "query-timeout"];
-pub(super) const SERIES_LIMITS: [&str; 2] = ["max-select-series", "bytes of memory"];
 
 pub(super) struct Server {
     connection: Connection,
@@ -63,7 +59,7 @@ impl Server {
             rows.extend(series.get("values").items().iter().map(texts));
             Ok(())
         });
-        rows?.map_err(|error| format!("failed to run {statement}: {error}"))
+        rows?.map_err(|error| error.context(format!("failed to run {statement}")))
     }
 
     pub(super) fn write(&self, names: [&str; 2], lines: &[u8]) -> Result<Result<()>> {
@@ -79,19 +75,17 @@ impl Server {
                 Ok(response) => return Ok(Ok(response)),
                 Err(failure) => failure,
             };
-            let message = format!("{}: {failure}", self.connection.target().address.url());
-            let is_any = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
-            match failure {
-                RequestError::Rejected { status: 429 | 502..=504, .. } => {}
-                _ if is_any(&["max-concurrent-queries", "retry later"]) => {}
-                _ if is_any(&TIME_LIMITS) || is_any(&SERIES_LIMITS) => return Ok(Err(message)),
-                RequestError::Rejected { .. } => attempts += 1,
+            let error = Error::from(&failure).context(self.connection.target().address.url());
+            match (failure, error.kind()) {
+                (RequestError::Rejected { status: 429 | 502..=504, .. }, _) | (_, ErrorKind::Busy) => {}
+                (_, ErrorKind::TimeLimit | ErrorKind::SeriesLimit) => return Ok(Err(error)),
+                (RequestError::Rejected { .. }, _) => attempts += 1,
                 _ => self.was_unreachable.store(true, Ordering::Relaxed),
             }
             if attempts == ATTEMPTS {
-                return Ok(Err(message));
+                return Ok(Err(error));
             } else if outage_start.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
-                return Err(format!("{message} (gave up after {} s)", OUTAGE_MAX.as_secs()));
+                return Err(error.reword(|it| format!("{it} (gave up after {} s)", OUTAGE_MAX.as_secs())));
             }
             std::thread::sleep(RETRY_PAUSE);
         }

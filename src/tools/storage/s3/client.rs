@@ -21,6 +21,7 @@ use super::error::{S3Error, S3Result, file_error};
 use super::signals;
 use super::signature::{hex, sha256, sign};
 use super::xml::{self, Element};
+use crate::Error;
 
 /// A page of a listing has 1,000 keys of up to 1,024 bytes, and XML may spend 6 bytes on each byte.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -196,9 +197,10 @@ impl Client {
     }
 
     /// Returns a function that formats an error as `failed to {operation} {location}: {error}`.
-    pub(super) fn failed_to(&self, operation: &str, key: &str) -> impl Fn(S3Error) -> String {
+    pub(super) fn failed_to(&self, operation: &str, key: &str) -> impl Fn(S3Error) -> Error {
         move |error| {
             format!("failed to {operation} {}: {}", self.config.location(key), error.describe(&self.config))
+                .into()
         }
     }
 

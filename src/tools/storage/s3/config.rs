@@ -47,21 +47,19 @@ impl Config {
         let variables =
             |name: &str| Some(variables(name)?.trim().to_owned()).filter(|value| !value.is_empty());
         Self::from_settings(bucket, prefix, &Settings::load(&variables))
-            .map_err(|error| format!("cannot use s3://{path}: {error}"))
+            .map_err(|error| error.context(format!("cannot use s3://{path}")))
     }
 
     fn from_settings(bucket: &str, prefix: String, settings: &Settings<'_>) -> Result<Self> {
         let region = match settings.find(&["AWS_REGION", "AWS_DEFAULT_REGION"], &["region"]) {
             Some((_, region)) if is_name(&region) => region,
-            Some((name, region)) => return Err(format!("{name} is not a region: {region:?}")),
+            Some((name, region)) => return Err(format!("{name} is not a region: {region:?}").into()),
             None => "us-east-1".to_owned(),
         };
         let endpoint = Endpoint::new(bucket, &region, settings)?;
         let trust = match settings.find(&["AWS_CA_BUNDLE"], &["ca_bundle"]) {
             _ if endpoint.scheme == "http" && endpoint.proxy.is_none() => Trust::none(),
-            Some((name, path)) => {
-                read_certificates(Path::new(&path)).map_err(|error| format!("{name}: {error}"))?
-            }
+            Some((name, path)) => read_certificates(Path::new(&path)).map_err(|error| error.context(name))?,
             None => Trust::system(),
         };
         let attempts_max = match settings.find(&["AWS_MAX_ATTEMPTS"], &["max_attempts"]) {
@@ -104,7 +102,7 @@ fn parse_path(path: &str) -> Result<(&str, String)> {
     if !is_name(bucket) {
         // The URL is not quoted, because it may contain credentials.
         return Err(
-            "invalid bucket name; use s3://BUCKET/PREFIX, and set the server in AWS_ENDPOINT_URL".to_owned()
+            "invalid bucket name; use s3://BUCKET/PREFIX, and set the server in AWS_ENDPOINT_URL".into()
         );
     }
     // Servers and proxies disagree about such segments, and listings cannot contain control characters.
@@ -113,7 +111,8 @@ fn parse_path(path: &str) -> Result<(&str, String)> {
         "" => Ok((bucket, String::new())),
         prefix if prefix.split('/').any(is_invalid) => Err(format!(
             "invalid prefix {prefix:?}: it contains //, a . or .. segment, or a control character"
-        )),
+        )
+        .into()),
         prefix => Ok((bucket, format!("{prefix}/"))),
     }
 }
@@ -122,7 +121,7 @@ fn read_certificates(path: &Path) -> Result<Trust> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let certificates = read.map_err(failed_to("read", path))?;
     if certificates.is_empty() {
-        return Err(format!("{} contains no certificate in PEM format", path.display()));
+        return Err(format!("{} contains no certificate in PEM format", path.display()).into());
     }
     Ok(Trust::only(certificates))
 }
@@ -135,6 +134,6 @@ fn encryption_headers(settings: &Settings<'_>) -> Result<Vec<(&'static str, Stri
         (None | Some("aws:kms"), Some(key)) => {
             Ok(vec![header("aws:kms"), ("x-amz-server-side-encryption-aws-kms-key-id", key)])
         }
-        _ => Err("TIDEMARK_S3_SSE must be aws:kms, or AES256 without TIDEMARK_S3_SSE_KMS_KEY_ID".to_owned()),
+        _ => Err("TIDEMARK_S3_SSE must be aws:kms, or AES256 without TIDEMARK_S3_SSE_KMS_KEY_ID".into()),
     }
 }

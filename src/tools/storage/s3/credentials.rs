@@ -11,7 +11,7 @@ use serde_json::Value;
 use tidemark_cli::errln;
 
 use super::settings::{Section, Settings};
-use crate::Result;
+use crate::{Error, Result};
 
 const UNSUPPORTED_KEY_PREFIXES: [&str; 4] = ["role_arn", "sso_", "web_identity_token_file", "login_session"];
 
@@ -32,7 +32,7 @@ impl Credentials {
         let profile = &settings.profile;
         let from_section = |section: &Section| {
             Self::from_keys(&|name| section.get(&name.to_lowercase()).cloned())
-                .map_err(|error| format!("profile {profile}: {error}"))
+                .map_err(|error| error.context(format!("profile {profile}")))
         };
         let (mut problems, process) =
             (settings.problems.clone(), settings.find(&[], &["credential_process"]));
@@ -59,12 +59,15 @@ impl Credentials {
             return Ok(credentials);
         }
         match (problems.into_iter().next(), process) {
-            (Some(problem), _) => Err(problem),
+            (Some(problem), _) => Err(problem.into()),
             (None, Some((_, command))) => Self::from_process(&command),
-            (None, None) => from_section(&settings.config)?.ok_or(format!(
-                "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to profile \
+            (None, None) => from_section(&settings.config)?.ok_or(
+                format!(
+                    "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to profile \
                  {profile}, or {advice} --profile NAME`"
-            )),
+                )
+                .into(),
+            ),
         }
     }
 
@@ -73,8 +76,8 @@ impl Credentials {
             (Some(key_id), Some(secret)) => {
                 Ok(Some(Self { key_id, secret, token: get("AWS_SESSION_TOKEN"), ..Self::default() }))
             }
-            (Some(_), None) => Err("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not".to_owned()),
-            (None, Some(_)) => Err("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not".to_owned()),
+            (Some(_), None) => Err("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not".into()),
+            (None, Some(_)) => Err("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not".into()),
             (None, None) => Ok(None),
         }
     }
@@ -83,7 +86,7 @@ impl Credentials {
     fn from_process(command: &str) -> Result<Self> {
         let words = shlex::split(command).unwrap_or_default();
         let (program, arguments) = words.split_first().ok_or("credential_process is not a valid command")?;
-        let error = |problem: &str| format!("credential_process {program} {problem}");
+        let error = |problem: &str| Error::from(format!("credential_process {program} {problem}"));
         let output = Command::new(program).args(arguments).stderr(Stdio::inherit()).output();
         let output = output.map_err(|cause| error(&format!("failed to start: {cause}")))?;
         if !output.status.success() {

@@ -28,7 +28,7 @@ impl Endpoint {
             settings.find(&["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"], &["ignore_configured_endpoint_urls"]);
         let variable = settings.find(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], &[]);
         if let Some(problem) = settings.problems.first().filter(|_| variable.is_none()) {
-            return Err(problem.clone());
+            return Err(problem.as_str().into());
         }
         let url = variable
             .or_else(|| settings.find(&[], &["services.s3.endpoint_url", "endpoint_url"]))
@@ -42,7 +42,7 @@ impl Endpoint {
         let prefers_virtual = match settings.find(&[], &["s3.addressing_style"]) {
             Some((_, style)) if style == "virtual" || style == "path" => style == "virtual",
             Some((name, style)) if style != "auto" => {
-                return Err(format!("{name} must be auto, path or virtual"));
+                return Err(format!("{name} must be auto, path or virtual").into());
             }
             _ => server.is_none(),
         };
@@ -80,9 +80,9 @@ fn find_proxy(scheme: &str, host: &str, settings: &Settings<'_>) -> Result<Optio
     let setting = either_case(&format!("{scheme}_proxy")).filter(|_| !is_exempt && !is_loopback);
     let Some((name, url)) = setting else { return Ok(None) };
     let proxy = Proxy::new(&url).ok().filter(|it| matches!(it.protocol(), Http | Https));
-    proxy
-        .map(Some)
-        .ok_or(format!("{name} must have the form http[s]://[USER:PASSWORD@]HOST[:PORT]; {NO_PROXY_ADVICE}"))
+    proxy.map(Some).ok_or(
+        format!("{name} must have the form http[s]://[USER:PASSWORD@]HOST[:PORT]; {NO_PROXY_ADVICE}").into(),
+    )
 }
 
 /// Returns the scheme, server and path.

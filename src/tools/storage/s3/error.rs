@@ -4,6 +4,7 @@ use std::io;
 
 use super::config::{Config, is_name, locked};
 use super::endpoint::NO_PROXY_ADVICE;
+use crate::Error;
 
 /// Limits the text that a server can put into a message.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -101,6 +102,12 @@ impl S3Error {
 impl From<String> for S3Error {
     fn from(cause: String) -> Self {
         Self::Permanent(cause)
+    }
+}
+
+impl From<Error> for S3Error {
+    fn from(cause: Error) -> Self {
+        Self::Permanent(cause.to_string())
     }
 }
 

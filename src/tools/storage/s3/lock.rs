@@ -26,8 +26,8 @@ use super::error::{S3Error, S3Result};
 use super::signals::REQUEST_TIME_MAX;
 use super::signature::hex;
 use super::{listing, signals, upload};
-use crate::Result;
 use crate::storage::{Access, LOCKS_DIR, Lock};
+use crate::{Error, Result};
 
 const LEASE: TimeDelta = TimeDelta::minutes(5);
 const STALE_AFTER: TimeDelta = TimeDelta::seconds(LEASE.num_seconds() + REQUEST_TIME_MAX.as_secs() as i64);
@@ -182,7 +182,8 @@ fn check_other_locks(client: &Client, access: Access, own_key: Option<&str>) -> 
                 client.config.location(""),
                 entry.key,
                 (STALE_AFTER - age).num_minutes() + 1,
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -211,9 +212,9 @@ impl S3Lock {
             let _ = lease.refresh();
         };
         let thread = thread::Builder::new().name("s3-lock".to_owned()).spawn(refresh);
-        thread
-            .map(|_| lock)
-            .map_err(|error| format!("failed to lock {}: {error}", client.config.location("")))
+        thread.map(|_| lock).map_err(|error| {
+            Error::other(error).context(format!("failed to lock {}", client.config.location("")))
+        })
     }
 }
 

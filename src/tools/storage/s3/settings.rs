@@ -78,7 +78,7 @@ impl<'a> Settings<'a> {
 /// A missing file counts as empty. A file or line that cannot be read is skipped, and added to `problems`.
 fn read_section(path: &Path, is_wanted: &dyn Fn(&str) -> bool, problems: &mut Vec<String>) -> Section {
     let bytes = if path.exists() { fs::read(path).map_err(failed_to("read", path)) } else { Ok(Vec::new()) };
-    let bytes = bytes.map_err(|problem| problems.push(problem)).unwrap_or_default();
+    let bytes = bytes.map_err(|problem| problems.push(problem.to_string())).unwrap_or_default();
     let (mut section, mut is_inside) = (Section::new(), false);
     // The indentation and name of the last key without a value.
     let mut parent: Option<(usize, String)> = None;

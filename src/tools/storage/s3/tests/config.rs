@@ -29,7 +29,7 @@ fn url_follows_from_the_path_and_variables() {
 fn invalid_settings_are_rejected_without_quoting_secrets() {
     let check = |path, variables: &[(&str, &str)], expected| {
         let result = configure(path, variables);
-        assert!(!result.as_ref().is_err_and(|error| error.contains("hunter2")));
+        assert!(!result.as_ref().is_err_and(|error| error.message().contains("hunter2")));
         assert_fails(result, expected);
     };
     check("", &[], "invalid bucket name");

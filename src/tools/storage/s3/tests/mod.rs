@@ -55,7 +55,7 @@ fn start() -> (MockServer, S3Storage) {
 
 #[track_caller]
 fn assert_fails<T>(result: Result<T>, expected: &str) {
-    let error = result.err().expect("the operation succeeded");
+    let error = result.err().expect("the operation succeeded").to_string();
     assert!(error.contains(expected), "{error:?} does not contain {expected:?}");
 }
 

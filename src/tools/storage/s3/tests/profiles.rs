@@ -135,7 +135,7 @@ fn unreadable_setting_never_changes_the_endpoint() {
 fn unusable_profile_is_refused_without_quoting_secrets() {
     let check = |line: &str, variable, expected| {
         let result = Home::new(&format!("[default]\n{KEYS}{line}"), "").load(&[variable]);
-        assert!(!result.as_ref().is_err_and(|error| error.contains("hunter2")));
+        assert!(!result.as_ref().is_err_and(|error| error.message().contains("hunter2")));
         assert_fails(result, expected);
     };
     let none = ("", "");

@@ -21,7 +21,7 @@ const COMPLETE: &str = "POST /bucket/p/k?uploadId";
 
 fn read_all(mut reader: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    reader.read_to_end(&mut bytes).map(|_| bytes).map_err(|error| error.to_string())
+    reader.read_to_end(&mut bytes).map(|_| bytes).map_err(crate::Error::other)
 }
 
 fn upload(storage: &S3Storage, key: &str) -> Result<()> {
