@@ -60,6 +60,12 @@ impl AdminClient {
         Ok(Self { connection, clock })
     }
 
+    /// Returns a client without contacting the server.
+    #[cfg(test)]
+    pub(crate) fn with_local_clock(connection: Connection) -> Self {
+        Self { connection, clock: ServerClock::local() }
+    }
+
     /// Returns a client that stays on the current node.
     pub(crate) fn pinned(&self) -> Self {
         Self { connection: self.connection.pinned(), clock: self.clock }

@@ -159,3 +159,26 @@ fn to_influxdb_policy(policy: &tidemark_meta::RetentionPolicyInfo) -> influxdb::
         past_limit: Some(policy.write_limits.past).filter(|limit| *limit > 0),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::common::fixtures::group;
+    use crate::repository::fixtures::meta;
+
+    #[test]
+    fn corrupt_shard_group_is_left_out() {
+        let (mut meta, group) = (meta("a1.r2"), group());
+        let (input, output) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let shard = input.path().join(shard_dir(ShardRef { group: group.id, shard: group.shards[0].id }));
+        fs::create_dir_all(&shard).unwrap();
+        fs::write(shard.join("manifest"), [0xff; 4096]).unwrap();
+        let database = Arc::make_mut(&mut meta.databases[0]);
+        Arc::make_mut(&mut database.retention_policies[0]).shard_groups.insert(Arc::new(group));
+        let written = write_tsm_files(&meta, &BlockingDisk::new(input.path()), output.path()).unwrap();
+        let [(_, problem)] = &written.left_out[..] else { panic!("{:?}", written.left_out) };
+        assert!(problem.ends_with("`tidemarkd inspect export` has its readable points"), "{problem}");
+    }
+}

@@ -4,6 +4,8 @@ pub(crate) mod admin_client;
 pub(crate) mod delivery;
 pub(crate) mod field_types;
 pub(crate) mod file_owner;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub(crate) mod influxdb_dir;
 pub(crate) mod login;
 pub(crate) mod metadata;

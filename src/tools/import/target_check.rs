@@ -51,3 +51,19 @@ fn verify_shard(target: &AdminClient, group: &ShardGroupInfo, shard: &ShardInfo)
     };
     Some(format!("shard {} on the server: {error}{advice}", shard.id))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::fixtures::{ERROR_RESPONSES, failing_server, group};
+
+    #[test]
+    fn only_a_corrupt_shard_gets_advice() {
+        for (headers, message, is_corrupt) in ERROR_RESPONSES {
+            let (target, group) = (AdminClient::with_local_clock(failing_server(headers, message)), group());
+            let problem = verify_shard(&target, &group, &group.shards[0]).unwrap();
+            assert!(problem.starts_with(&format!("shard 1 on the server: {message}")), "{problem}");
+            assert_eq!(problem.contains("restore it from a repository"), is_corrupt, "{problem}");
+        }
+    }
+}

@@ -324,3 +324,25 @@ async fn summarize(files: &[PathBuf]) -> tidemark_engine::Result<(u64, Vec<Field
     }
     Ok((values, fields))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::fixtures::{ERROR_RESPONSES, failing_server, group};
+
+    #[test]
+    fn corrupt_replica_is_recognized_by_header_or_text() {
+        for (headers, message, is_corrupt) in ERROR_RESPONSES {
+            let target = AdminClient::with_local_clock(failing_server(headers, message));
+            let (meta, group, request) = (ClusterMeta::default(), group(), RestoreRequest::default());
+            let error = send(&target, &meta, &group, &group.shards[0], NodeId(1), &[], &request).unwrap_err();
+            let expected = match is_corrupt {
+                true => {
+                    format!("{message}; to repair it, restore its whole shard group, without -measurement")
+                }
+                false => format!("node 1: {message}"),
+            };
+            assert_eq!((error.kind() == ErrorKind::Corrupt, error.to_string()), (is_corrupt, expected));
+        }
+    }
+}
