@@ -12,7 +12,7 @@ use ureq::http::{Request, Response, Uri};
 use ureq::unversioned::resolver::DefaultResolver;
 
 use crate::asynchronous::Connections;
-use crate::failover::{Failure, Nodes};
+use crate::nodes::{Failure, Nodes};
 use crate::request::{Target, parse_error_response};
 use crate::resend::Resend;
 use crate::retries::Retries;

@@ -4,3 +4,5 @@
 pub use crate::error_kind::{
     ErrorKind, LineErrors, is_error_page, names_object, reports_changed_source, syntax_error_position,
 };
+pub use crate::failover::{Fault, Health, Outcome, Policy, try_nodes};
+pub use crate::resend::Resend;

@@ -45,6 +45,7 @@ mod failures;
 #[doc(hidden)]
 pub mod internal;
 mod line;
+mod nodes;
 mod point;
 mod query;
 mod request;

@@ -1,12 +1,14 @@
 //! Decides whether a request may be sent to another node. The crate has no parsers, so the checks are
 //! conservative: they can refuse a harmless request, but never allow a harmful one.
 
-/// When a request may go to another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Resend {
+/// When a request may go to another node, from the least to the most restrictive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resend {
     /// Executing it twice adds no points. A write that a hung node executes late can still overwrite newer
     /// values; see [`Client::retry_for`](crate::Client::retry_for).
     Always,
+    /// Not after a hang: the node could execute it when it resumes, and overwrite newer values.
+    UnlessHung,
     /// Only if no node can have received it. Even a 503 response can follow partial execution.
     IfUnsent,
     /// It may mean something else on another node, like the id in `KILL QUERY`.
@@ -15,7 +17,7 @@ pub(crate) enum Resend {
 
 impl Resend {
     /// Classifies InfluxQL. Semicolons and keywords count even within quotes and comments.
-    pub fn for_query(text: &str) -> Self {
+    pub(crate) fn for_query(text: &str) -> Self {
         let text = text.to_ascii_uppercase();
         let words = || text.split(|char: char| !char.is_ascii_alphabetic() && char != '_');
         let mut statements = text.split(';').map(str::trim).filter(|statement| !statement.is_empty());
@@ -31,7 +33,7 @@ impl Resend {
     }
 
     /// Classifies line protocol. A point without a timestamp would get a new one on each attempt.
-    pub fn for_write(lines: &str) -> Self {
+    pub(crate) fn for_write(lines: &str) -> Self {
         let mut rest = lines.as_bytes().trim_ascii_start();
         while !rest.is_empty() {
             let is_comment = rest.starts_with(b"#");

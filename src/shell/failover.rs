@@ -1,26 +1,15 @@
-//! Chooses the node for each request of a connection that has several addresses.
+//! The shell's policy for choosing the node of each request, if a connection has several addresses.
 //!
 //! A connection stays with a node until a request to it fails. A node is probed before its first request, and
 //! before each request that cannot be resent, so that such a request is not spent on a node that is down.
-//! Nodes that are not ready are tried later, because a statement such as `DROP DATABASE` may be the remedy.
-//! Servers that do not identify themselves are tried last, because a proxy may have removed the header.
+//! [`try_nodes`] decides the order of the nodes, and when a request is resent.
 
-use std::cmp::Reverse;
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tidemark_client::internal::{Fault, Health, Outcome, Policy, Resend, try_nodes};
 
 use super::connection::{Connection, PROBE_TIMEOUT, RequestError, VERSION_HEADER};
 use super::error::{Error, ErrorKind};
-use super::resend::Resend;
-
-/// The result of a probe, from the worst to the best.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    /// The response lacks `X-Influxdb-Version`, so it may come from some other web server.
-    Unidentified,
-    NotReady,
-    Ready,
-}
 
 /// Decides whether a node may be used. Its argument is a connection to that node alone.
 pub type NodeCheck = Arc<dyn Fn(&Connection) -> Result<(), RequestError> + Send + Sync>;
@@ -81,38 +70,16 @@ impl Connection {
         if self.node_count() == 1 {
             return request(self);
         }
-        let (resend, first) = (resend(), self.index());
-        let count =
-            if self.pinned_index.is_some() || resend == Resend::Never { 1 } else { self.node_count() };
-        // Each node is queued with the health at which it is accepted.
-        let mut queue: VecDeque<_> =
-            (first..first + count).map(|at| (at % self.node_count(), Health::Ready)).collect();
-        let mut failures = Vec::new();
-        while let Some((index, expected)) = queue.pop_front() {
-            match self.admit(index, resend, expected) {
-                Ok(None) => match request(&self.node(index)) {
-                    Err(failure) if is_node_failure(&failure) => {
-                        if count > 1 && !may_resend(resend, &failure) {
-                            self.select((index + 1) % count, false);
-                            return Err(self.explain_unknown_outcome(index, failure));
-                        }
-                        failures.push((index, failure));
-                    }
-                    Err(failure) if expected == Health::Unidentified && is_wrong_server(&failure) => {
-                        failures.push((index, failure))
-                    }
-                    outcome => return outcome,
-                },
-                Ok(Some(health)) => {
-                    queue.push_back((index, health));
-                    queue.make_contiguous().sort_by_key(|(_, health)| Reverse(*health));
-                }
-                Err(RequestError::Interrupted) => return Err(RequestError::Interrupted),
-                Err(failure) => failures.push((index, failure)),
+        let (first, count) = (self.index(), self.node_count());
+        let order = (first..count).chain(0..first).take(if self.pinned_index.is_some() { 1 } else { count });
+        match try_nodes(self, order, resend(), |index| request(&self.node(index))) {
+            Outcome::Finished(_, result) => result,
+            Outcome::InDoubt(index, failure) => {
+                self.select((index + 1) % count, false);
+                Err(self.explain_unknown_outcome(index, failure))
             }
-            lock(&self.selection).is_verified = false;
+            Outcome::Exhausted(failures) => Err(self.combine_failures(failures)),
         }
-        Err(self.combine_failures(failures))
     }
 
     /// Pings the first available node. The node check is skipped, because it may need privileges.
@@ -125,30 +92,6 @@ impl Connection {
             self.select(unchecked.index(), false);
         }
         Ok(version)
-    }
-
-    /// Probes and checks a node as needed, and selects it. Returns its health instead if it should be
-    /// tried later.
-    fn admit(&self, index: usize, resend: Resend, expected: Health) -> Result<Option<Health>, RequestError> {
-        let is_verified = {
-            let selection = lock(&self.selection);
-            selection.index == index && selection.is_verified
-        };
-        if is_verified && resend <= Resend::UnlessHung {
-            return Ok(None);
-        }
-        let node = self.node(index);
-        if expected == Health::Ready
-            && let health @ (Health::NotReady | Health::Unidentified) = node.probe()?
-        {
-            return Ok(Some(health));
-        }
-        if !is_verified && let Some(check) = &self.node_check {
-            check(&node)?;
-        }
-        // The next request looks for a better node if nothing has identified this one.
-        self.select(index, expected != Health::Unidentified || self.node_check.is_some());
-        Ok(None)
     }
 
     fn select(&self, index: usize, is_verified: bool) {
@@ -215,19 +158,50 @@ impl Connection {
     }
 }
 
-/// Returns whether a request may be sent again after a node may have received it.
-fn may_resend(resend: Resend, failure: &RequestError) -> bool {
-    resend == Resend::Always || resend == Resend::UnlessHung && !is_hang(failure)
+impl Policy for Connection {
+    type Error = RequestError;
+
+    fn fault(failure: &RequestError) -> Fault {
+        match failure {
+            RequestError::Interrupted => Fault::Interrupted,
+            _ if is_hang(failure) => Fault::Hung,
+            _ if is_node_failure(failure) => Fault::Unavailable,
+            RequestError::Rejected { status: 300..=399 | 401..=405 | 501, .. } => Fault::MaybeWrongServer,
+            _ => Fault::Request,
+        }
+    }
+
+    /// Probes and checks a node as needed, and selects it.
+    fn admit(&self, index: usize, resend: Resend, expected: Health) -> Result<Option<Health>, RequestError> {
+        let is_verified = {
+            let selection = lock(&self.selection);
+            selection.index == index && selection.is_verified
+        };
+        if is_verified && resend <= Resend::UnlessHung {
+            return Ok(None);
+        }
+        let node = self.node(index);
+        if expected == Health::Ready
+            && let health @ (Health::NotReady | Health::Unidentified) = node.probe()?
+        {
+            return Ok(Some(health));
+        }
+        if !is_verified && let Some(check) = &self.node_check {
+            check(&node)?;
+        }
+        // The next request looks for a better node if nothing has identified this one.
+        self.select(index, expected != Health::Unidentified || self.node_check.is_some());
+        Ok(None)
+    }
+
+    fn leave_node(&self) {
+        lock(&self.selection).is_verified = false;
+    }
 }
 
 /// Returns whether the watchdog or a proxy has given up waiting for the node.
 pub(crate) fn is_hang(failure: &RequestError) -> bool {
     matches!(failure, RequestError::Hung(_) | RequestError::Rejected { status: 504, .. })
-}
-
-/// Returns whether some other web server would respond like this, without executing the request.
-fn is_wrong_server(failure: &RequestError) -> bool {
-    matches!(failure, RequestError::Rejected { status: 300..=399 | 401..=405 | 501, .. })
 }
 
 fn is_temporary(failure: &RequestError) -> bool {

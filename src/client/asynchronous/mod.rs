@@ -40,7 +40,7 @@ use serde::de::DeserializeOwned;
 use self::connections::{ConnectionLease, Request, lock};
 use self::threads::Task;
 use crate::buffer::Buffer;
-use crate::failover::Failure;
+use crate::nodes::Failure;
 use crate::retries::Retries;
 use crate::{Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, WriterOptions, row};
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use tidemark_client::internal::Resend;
 use ureq::http::Response;
 
 use super::Connection;
@@ -15,7 +16,7 @@ use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
 use crate::error::{Error, Result};
 use crate::failover;
-use crate::resend::Resend;
+use crate::resend;
 use crate::response::QueryResponse;
 use crate::socket::NodeHung;
 
@@ -73,7 +74,7 @@ impl Connection {
     /// Sends a query and returns an iterator over the response chunks. Once the response has begun, the
     /// query is not resent, because the caller would see rows twice.
     pub(crate) fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
-        self.with_failover(|| Resend::for_query(&request.text), |node| self.query_on(node, request))
+        self.with_failover(|| resend::for_query(&request.text), |node| self.query_on(node, request))
     }
 
     fn query_on(&self, node: &Self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
@@ -112,7 +113,7 @@ impl Connection {
             }
             Ok(merged)
         };
-        self.with_failover(|| Resend::for_query(&request.text), read_all)
+        self.with_failover(|| resend::for_query(&request.text), read_all)
     }
 
     /// Runs one statement that changes nothing, and passes its series to `visit` with their exact values, in
@@ -142,14 +143,14 @@ impl Connection {
 
     /// Writes line protocol.
     pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
-        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines, &[]))
+        self.with_failover(|| resend::for_write(lines), |node| node.write_once(target, lines, &[]))
     }
 
     /// Writes line protocol, and asks that the body of an error say what became of the lines. Servers without
     /// that feature ignore the request.
     pub(crate) fn write_with_report(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         let write = |node: &Self| node.write_once(target, lines, &[("report", "true")]);
-        self.with_failover(|| Resend::for_write(lines), write)
+        self.with_failover(|| resend::for_write(lines), write)
     }
 
     fn write_once(

@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use tidemark_client::internal::Resend;
 use tidemark_line_protocol::Precision;
 
 use super::batch::Batch;
@@ -13,7 +14,7 @@ use super::report::{RejectedLines, Report};
 use crate::connection::{Connection, RequestError, WriteTarget};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failover::is_hang;
-use crate::resend::Resend;
+use crate::resend;
 
 /// Maximum number of attempts per request while the server is overloaded or unreachable.
 const ATTEMPTS_MAX: u32 = 12;
@@ -36,7 +37,7 @@ pub(crate) enum Delivery {
 
 /// Returns whether writing `text` twice leaves the same points.
 pub(crate) fn is_repeatable(text: &[u8]) -> bool {
-    Resend::for_write(text) != Resend::IfUnsent
+    resend::for_write(text) != Resend::IfUnsent
 }
 
 /// Writes `lines` of `batch`, and calls `before_retry` with the time to wait after a temporary failure. Its
