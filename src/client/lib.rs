@@ -39,9 +39,13 @@ pub mod asynchronous;
 mod buffer;
 mod client;
 mod error;
+mod error_kind;
 mod failover;
 mod failures;
+#[doc(hidden)]
+pub mod internal;
 mod line;
+mod nodes;
 mod point;
 mod query;
 mod request;

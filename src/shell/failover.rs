@@ -1,25 +1,15 @@
-//! Chooses the node for each request of a connection that has several addresses.
+//! The shell's policy for choosing the node of each request, if a connection has several addresses.
 //!
 //! A connection stays with a node until a request to it fails. A node is probed before its first request, and
 //! before each request that cannot be resent, so that such a request is not spent on a node that is down.
-//! Nodes that are not ready are tried later, because a statement such as `DROP DATABASE` may be the remedy.
-//! Servers that do not identify themselves are tried last, because a proxy may have removed the header.
+//! [`try_nodes`] decides the order of the nodes, and when a request is resent.
 
-use std::cmp::Reverse;
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::connection::{Connection, PROBE_TIMEOUT, RequestError, VERSION_HEADER};
-use super::resend::Resend;
+use tidemark_client::internal::{Fault, Health, Outcome, Policy, Resend, try_nodes};
 
-/// The result of a probe, from the worst to the best.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    /// The response lacks `X-Influxdb-Version`, so it may come from some other web server.
-    Unidentified,
-    NotReady,
-    Ready,
-}
+use super::connection::{Connection, PROBE_TIMEOUT, RequestError, VERSION_HEADER};
+use super::error::{Error, ErrorKind};
 
 /// Decides whether a node may be used. Its argument is a connection to that node alone.
 pub type NodeCheck = Arc<dyn Fn(&Connection) -> Result<(), RequestError> + Send + Sync>;
@@ -80,38 +70,16 @@ impl Connection {
         if self.node_count() == 1 {
             return request(self);
         }
-        let (resend, first) = (resend(), self.index());
-        let count =
-            if self.pinned_index.is_some() || resend == Resend::Never { 1 } else { self.node_count() };
-        // Each node is queued with the health at which it is accepted.
-        let mut queue: VecDeque<_> =
-            (first..first + count).map(|at| (at % self.node_count(), Health::Ready)).collect();
-        let mut failures = Vec::new();
-        while let Some((index, expected)) = queue.pop_front() {
-            match self.admit(index, resend, expected) {
-                Ok(None) => match request(&self.node(index)) {
-                    Err(failure) if is_node_failure(&failure) => {
-                        if count > 1 && !may_resend(resend, &failure) {
-                            self.select((index + 1) % count, false);
-                            return Err(self.explain_unknown_outcome(index, failure));
-                        }
-                        failures.push((index, failure));
-                    }
-                    Err(failure) if expected == Health::Unidentified && is_wrong_server(&failure) => {
-                        failures.push((index, failure))
-                    }
-                    outcome => return outcome,
-                },
-                Ok(Some(health)) => {
-                    queue.push_back((index, health));
-                    queue.make_contiguous().sort_by_key(|(_, health)| Reverse(*health));
-                }
-                Err(RequestError::Interrupted) => return Err(RequestError::Interrupted),
-                Err(failure) => failures.push((index, failure)),
+        let (first, count) = (self.index(), self.node_count());
+        let order = (first..count).chain(0..first).take(if self.pinned_index.is_some() { 1 } else { count });
+        match try_nodes(self, order, resend(), |index| request(&self.node(index))) {
+            Outcome::Finished(_, result) => result,
+            Outcome::InDoubt(index, failure) => {
+                self.select((index + 1) % count, false);
+                Err(self.explain_unknown_outcome(index, failure))
             }
-            lock(&self.selection).is_verified = false;
+            Outcome::Exhausted(failures) => Err(self.combine_failures(failures)),
         }
-        Err(self.combine_failures(failures))
     }
 
     /// Pings the first available node. The node check is skipped, because it may need privileges.
@@ -126,8 +94,84 @@ impl Connection {
         Ok(version)
     }
 
-    /// Probes and checks a node as needed, and selects it. Returns its health instead if it should be
-    /// tried later.
+    fn select(&self, index: usize, is_verified: bool) {
+        *lock(&self.selection) = Selection { index, is_verified };
+    }
+
+    /// Probes a single node. InfluxDB lacks the route, and counts as ready.
+    fn probe(&self) -> Result<Health, RequestError> {
+        let mut response = self.send("GET", "ready", &[], None, Some(PROBE_TIMEOUT))?;
+        // Reading the body makes the socket reusable.
+        let _ = response.body_mut().read_to_vec();
+        Ok(match response.headers().contains_key(VERSION_HEADER) {
+            false => Health::Unidentified,
+            true if is_unavailable(response.status().as_u16()) => Health::NotReady,
+            true => Health::Ready,
+        })
+    }
+
+    fn explain_unknown_outcome(&self, index: usize, mut failure: RequestError) -> RequestError {
+        let risk = if is_hang(&failure) { "may still execute it" } else { "may have executed it" };
+        let url = self.node(index).target().address.url();
+        let advice = format!("the request was not resent, because {url} {risk}");
+        match &mut failure {
+            RequestError::Unreachable(cause) => *cause = cause.clone().advice(advice),
+            RequestError::Hung(message) | RequestError::Rejected { message, .. } => {
+                *message = format!("{message}; {advice}");
+            }
+            RequestError::Interrupted | RequestError::NoNode(_) => {}
+        }
+        failure
+    }
+
+    /// Returns the first response from a server, or else the failure of each address. The result is
+    /// temporary if any of the failures is.
+    fn combine_failures(&self, failures: Vec<(usize, RequestError)>) -> RequestError {
+        let is_any_temporary = failures.iter().any(|(_, failure)| is_temporary(failure));
+        // A bad certificate is permanent, so it does not describe a list in which another node may recover.
+        let kinds = [
+            ErrorKind::BadCertificate,
+            ErrorKind::TlsUnsupported,
+            ErrorKind::ConnectionRefused,
+            ErrorKind::UnknownHost,
+        ];
+        let kind = (kinds.into_iter())
+            .filter(|kind| !is_any_temporary || *kind != ErrorKind::BadCertificate)
+            .find(|kind| failures.iter().any(|(_, failure)| failure.kind() == *kind));
+        let mut reasons = Vec::new();
+        for (index, failure) in failures {
+            if matches!(failure, RequestError::Rejected { .. }) && is_temporary(&failure) == is_any_temporary
+            {
+                // Callers attribute the response to `target()`.
+                self.select(index, false);
+                return failure;
+            }
+            let url = self.node(index).target().address.url();
+            reasons.push(match failure {
+                RequestError::Rejected { status, .. } => format!("{url}: status {status}"),
+                _ => format!("{url}: {failure}"),
+            });
+        }
+        let message = format!("no node is available ({})", reasons.join("; "));
+        let error = Error::new(kind.unwrap_or(ErrorKind::Other), message);
+        if is_any_temporary { RequestError::NoNode(error) } else { RequestError::Unreachable(error) }
+    }
+}
+
+impl Policy for Connection {
+    type Error = RequestError;
+
+    fn fault(failure: &RequestError) -> Fault {
+        match failure {
+            RequestError::Interrupted => Fault::Interrupted,
+            _ if is_hang(failure) => Fault::Hung,
+            _ if is_node_failure(failure) => Fault::Unavailable,
+            RequestError::Rejected { status: 300..=399 | 401..=405 | 501, .. } => Fault::MaybeWrongServer,
+            _ => Fault::Request,
+        }
+    }
+
+    /// Probes and checks a node as needed, and selects it.
     fn admit(&self, index: usize, resend: Resend, expected: Health) -> Result<Option<Health>, RequestError> {
         let is_verified = {
             let selection = lock(&self.selection);
@@ -150,70 +194,14 @@ impl Connection {
         Ok(None)
     }
 
-    fn select(&self, index: usize, is_verified: bool) {
-        *lock(&self.selection) = Selection { index, is_verified };
+    fn leave_node(&self) {
+        lock(&self.selection).is_verified = false;
     }
-
-    /// Probes a single node. InfluxDB lacks the route, and counts as ready.
-    fn probe(&self) -> Result<Health, RequestError> {
-        let mut response = self.send("GET", "ready", &[], None, Some(PROBE_TIMEOUT))?;
-        // Reading the body makes the socket reusable.
-        let _ = response.body_mut().read_to_vec();
-        Ok(match response.headers().contains_key(VERSION_HEADER) {
-            false => Health::Unidentified,
-            true if is_unavailable(response.status().as_u16()) => Health::NotReady,
-            true => Health::Ready,
-        })
-    }
-
-    fn explain_unknown_outcome(&self, index: usize, mut failure: RequestError) -> RequestError {
-        let risk = if is_hang(&failure) { "may still execute it" } else { "may have executed it" };
-        if let RequestError::Unreachable(message)
-        | RequestError::Hung(message)
-        | RequestError::Rejected { message, .. } = &mut failure
-        {
-            let url = self.node(index).target().address.url();
-            *message = format!("{message}; the request was not resent, because {url} {risk}");
-        }
-        failure
-    }
-
-    /// Returns the first response from a server, or else the failure of each address. The result is
-    /// temporary if any of the failures is.
-    fn combine_failures(&self, failures: Vec<(usize, RequestError)>) -> RequestError {
-        let is_any_temporary = failures.iter().any(|(_, failure)| is_temporary(failure));
-        let mut reasons = Vec::new();
-        for (index, failure) in failures {
-            if matches!(failure, RequestError::Rejected { .. }) && is_temporary(&failure) == is_any_temporary
-            {
-                // Callers attribute the response to `target()`.
-                self.select(index, false);
-                return failure;
-            }
-            let url = self.node(index).target().address.url();
-            reasons.push(match failure {
-                RequestError::Rejected { status, .. } => format!("{url}: status {status}"),
-                _ => format!("{url}: {failure}"),
-            });
-        }
-        let message = format!("no node is available ({})", reasons.join("; "));
-        if is_any_temporary { RequestError::NoNode(message) } else { RequestError::Unreachable(message) }
-    }
-}
-
-/// Returns whether a request may be sent again after a node may have received it.
-fn may_resend(resend: Resend, failure: &RequestError) -> bool {
-    resend == Resend::Always || resend == Resend::UnlessHung && !is_hang(failure)
 }
 
 /// Returns whether the watchdog or a proxy has given up waiting for the node.
 pub(crate) fn is_hang(failure: &RequestError) -> bool {
     matches!(failure, RequestError::Hung(_) | RequestError::Rejected { status: 504, .. })
-}
-
-/// Returns whether some other web server would respond like this, without executing the request.
-fn is_wrong_server(failure: &RequestError) -> bool {
-    matches!(failure, RequestError::Rejected { status: 300..=399 | 401..=405 | 501, .. })
 }
 
 fn is_temporary(failure: &RequestError) -> bool {

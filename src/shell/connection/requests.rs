@@ -7,15 +7,17 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use tidemark_client::internal::Resend;
 use ureq::http::Response;
 
 use super::Connection;
 use super::endpoint::Endpoint;
-use super::error::{RequestError, rejection, rejection_within};
+use super::error::{RequestError, connection_failure, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
+use crate::error::{Error, Result};
 use crate::failover;
-use crate::resend::Resend;
+use crate::resend;
 use crate::response::QueryResponse;
 use crate::socket::NodeHung;
 
@@ -73,7 +75,7 @@ impl Connection {
     /// Sends a query and returns an iterator over the response chunks. Once the response has begun, the
     /// query is not resent, because the caller would see rows twice.
     pub(crate) fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
-        self.with_failover(|| Resend::for_query(&request.text), |node| self.query_on(node, request))
+        self.with_failover(|| resend::for_query(&request.text), |node| self.query_on(node, request))
     }
 
     fn query_on(&self, node: &Self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
@@ -112,7 +114,7 @@ impl Connection {
             }
             Ok(merged)
         };
-        self.with_failover(|| Resend::for_query(&request.text), read_all)
+        self.with_failover(|| resend::for_query(&request.text), read_all)
     }
 
     /// Runs one statement that changes nothing, and passes its series to `visit` with their exact values, in
@@ -121,7 +123,7 @@ impl Connection {
         &self,
         text: &str,
         chunk_rows: u64,
-        visit: impl FnMut(&Node) -> Result<(), String>,
+        visit: impl FnMut(&Node) -> Result<()>,
     ) -> Result<(), RequestError> {
         let (body, chunk_size) = (format!("q={}", percent_encode(text)), chunk_rows.to_string());
         let parameters = [("epoch", "ns"), ("chunked", "true"), ("chunk_size", &chunk_size)];
@@ -142,14 +144,14 @@ impl Connection {
 
     /// Writes line protocol.
     pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
-        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines, &[]))
+        self.with_failover(|| resend::for_write(lines), |node| node.write_once(target, lines, &[]))
     }
 
     /// Writes line protocol, and asks that the body of an error say what became of the lines. Servers without
     /// that feature ignore the request.
     pub(crate) fn write_with_report(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         let write = |node: &Self| node.write_once(target, lines, &[("report", "true")]);
-        self.with_failover(|| Resend::for_write(lines), write)
+        self.with_failover(|| resend::for_write(lines), write)
     }
 
     fn write_once(
@@ -197,7 +199,7 @@ impl Connection {
             let length = response.body().content_length().unwrap_or(0);
             let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
             let read = response.into_body().into_reader().read_to_end(&mut bytes);
-            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
+            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(Error::other(error)))
         };
         self.with_failover(|| Resend::Always, exchange)
     }
@@ -223,11 +225,9 @@ impl Connection {
             let mut bytes = Vec::new();
             let read = response.into_body().into_reader().read_to_end(&mut bytes);
             read.map_err(|error| node.convert_error(&error.into()))?;
-            serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
-                status,
-                message: format!("the response is not JSON: {error}"),
-                body: String::from_utf8_lossy(&bytes).into(),
-                retry_after: None,
+            serde_json::from_slice(&bytes).map_err(|error| {
+                let error = Error::other(error).context("the response is not JSON");
+                RequestError::rejected(status, &error, String::from_utf8_lossy(&bytes).into())
             })
         })
     }
@@ -265,7 +265,7 @@ impl Connection {
             request = request.header("Accept", accept);
         }
         let timeout = timeout.or(self.timeout);
-        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
+        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(Error::other(error));
         let result = match body {
             Some((bytes, _)) => {
                 let request = agent.configure_request(request.body(bytes).map_err(invalid_request)?);
@@ -285,8 +285,8 @@ impl Connection {
             ureq::Error::Io(error) if error.get_ref().is_some_and(|cause| cause.is::<NodeHung>()) => {
                 RequestError::Hung(error.to_string())
             }
-            ureq::Error::Io(error) => RequestError::Unreachable(error.to_string()),
-            other => RequestError::Unreachable(other.to_string()),
+            ureq::Error::Io(error) => connection_failure(error),
+            other => RequestError::Unreachable(Error::other(other)),
         }
     }
 }
