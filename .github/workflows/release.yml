@@ -1,0 +1,37 @@
+# Tests a tag, and builds its packages. A maintainer publishes them; see docs/internals/testing.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+env:
+  # The checkout belongs to another user than the container's.
+  GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
+
+jobs:
+  required:
+    uses: ./.github/workflows/push.yml
+
+  long:
+    uses: ./.github/workflows/nightly.yml
+
+  package:
+    needs: [required, long]
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    # Programs run on the C library that they were built with, and on later ones.
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: scripts/package
+      - uses: actions/upload-artifact@v4
+        with:
+          name: package-${{ runner.arch }}
+          path: target/package/*.deb
+          if-no-files-found: error
