@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from .journal import Journal
-from .parts import PARTS
+from .parts import PARTS, shortened
 from .runner import run
 
 # Settings that would make a part test something other than what the report says.
@@ -53,16 +53,20 @@ def main() -> int:
     parser = argparse.ArgumentParser("scripts/test-release", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=", ".join(names))
     parser.add_argument("--report", action="store_true", help="run nothing; needs a pass on this commit")
+    parser.add_argument("--short", action="store_true", help="a rehearsal with fewer seeds and rounds")
     arguments = parser.parse_args()
+    parts = [shortened(part) for part in PARTS] if arguments.short else PARTS
     for name in set(arguments.parts) - set(names):
         parser.error(f"unknown part {name}; see --help")
     directory = Path(os.environ["TARGET_DIR"]) / "release-check"
-    journal = Journal(directory, head(), PARTS, commits_of_this_version())
-    unproven = [part for part in PARTS if not journal.has_passed(part)]
+    # A short run has its own results, so that they never stand in for a full one.
+    results = directory / "short" if arguments.short else directory
+    journal = Journal(results, head(), parts, commits_of_this_version())
+    unproven = [part for part in parts if not journal.has_passed(part)]
     check_commit(journal.commit, untracked="normal")
     if arguments.report:
         print(journal.report())
-        return int(bool(journal.open_parts()) or unproven == PARTS)
+        return int(bool(journal.open_parts()) or unproven == parts)
     if os.geteuid() != 0 or not Path(os.environ.get("TIDEMARK_CONFORMANCE", ""), "run.py").is_file():
         sys.exit("the release check needs root, and TIDEMARK_CONFORMANCE; see docs/internals/testing.md")
     for name in [name for name in os.environ if name.startswith(OVERRIDES)]:
@@ -79,7 +83,7 @@ def main() -> int:
     for number in SIGNALS:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, interrupt)
-    wanted = [part for part in PARTS if part.name in arguments.parts] or unproven
+    wanted = [part for part in parts if part.name in arguments.parts] or unproven
     has_passed = run(wanted, journal, lambda: check_commit(journal.commit))
     print(f"\n{journal.report()}\nThe report and the logs are in {journal.logs}.")
     return int(not has_passed or bool(journal.open_parts()))

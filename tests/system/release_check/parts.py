@@ -1,6 +1,6 @@
 """The parts of the release check, and their lengths."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 
 
@@ -24,23 +24,32 @@ class Part:
     needs: str | None = "build"
     # The exit status that means correct results, but a missed performance goal.
     slow_status: int | None = None
+    # What `--short` appends to the command.
+    short_arguments: str = ""
 
 
-def long(name: str, lane: Lane, arguments: str = "", setting: str = "") -> Part:
-    return Part(name, lane, f"{setting} scripts/test-long {name} {arguments}".strip())
+def long(name: str, lane: Lane, short: str = "", setting: str = "") -> Part:
+    """Returns a part of scripts/test-long at its default length. `short` has the arguments of a short run."""
+    command = f"{setting} scripts/test-long {name}".strip()
+    return Part(name, lane, command, short_arguments=short)
 
 
-def arm64(name: str, steps: str) -> Part:
+def arm64(name: str, steps: str, short: str = "") -> Part:
     """These builds have their own directory, because they lock it."""
-    return Part(name, Lane.BATCH, f"CARGO_TARGET_DIR=$TARGET_DIR/arm64 scripts/test-long arm64 {steps}", None)
+    command = f"CARGO_TARGET_DIR=$TARGET_DIR/arm64 scripts/test-long arm64 {steps}"
+    return Part(name, Lane.BATCH, command, None, short_arguments=short)
 
 
-def packaged(name: str, lane: Lane, command: str, slow_status: int | None = None) -> Part:
+def packaged(name: str, lane: Lane, command: str, short: str = "", slow_status: int | None = None) -> Part:
     """Returns a part that tests the programs that are released."""
-    return Part(name, lane, f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}", "dist", slow_status)
+    return Part(name, lane, f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}", "dist", slow_status, short)
 
 
-# The seeds differ from those of scripts/test.
+def shortened(part: Part) -> Part:
+    return replace(part, command=f"{part.command} {part.short_arguments}".strip())
+
+
+# The seeds of the simulations differ from those of scripts/test.
 PARTS = [
     Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
     Part("dist", Lane.BATCH, "scripts/package", None),
@@ -55,8 +64,8 @@ PARTS = [
     packaged("container", Lane.TIMED, "scripts/test-long container"),
     packaged("container-uring", Lane.TIMED, "scripts/test-long container --allow-io-uring -k test_image"),
     packaged("clients", Lane.TIMED, "scripts/checks/test-clients"),
-    packaged("restarts", Lane.TIMED, "scripts/test-long restarts --restarts 1"),
-    packaged("lifecycle", Lane.TIMED, "scripts/test-long lifecycle --megabytes 100", slow_status=3),
+    packaged("restarts", Lane.TIMED, "scripts/test-long restarts", "--restarts 1"),
+    packaged("lifecycle", Lane.TIMED, "scripts/test-long lifecycle", "--megabytes 100", slow_status=3),
     long("kill", Lane.SERVERS, "30"),
     long("power", Lane.SERVERS, "3"),
     long("full", Lane.SERVERS),
@@ -70,13 +79,13 @@ PARTS = [
     Part("influxql", Lane.SERVERS, "scripts/checks/differential 7-20"),
     Part("influxql-cluster", Lane.SERVERS, "COPIES=2 DOWN=1 scripts/checks/differential 21-24"),
     Part("conformance", Lane.SERVERS, "scripts/checks/conformance cluster"),
-    long("fuzz", Lane.SERVERS, "10 --seed 2"),
+    long("fuzz", Lane.SERVERS, "10"),
     long("properties", Lane.SERVERS, "1"),
     long("released", Lane.SERVERS),
     long("epoll", Lane.SERVERS, "30"),
     packaged("package", Lane.SERVERS, "scripts/checks/test-package"),
-    packaged("sql", Lane.SERVERS, "scripts/test-long sql 40"),
-    Part("test", Lane.SERVERS, "scripts/test"),
+    packaged("sql", Lane.SERVERS, "scripts/test-long sql"),
+    Part("test", Lane.SERVERS, "scripts/test --all"),
     long("sim", Lane.BATCH, "100", "TIDEMARK_SIM_SEED=10001"),
     long("clusters", Lane.BATCH, "300", "TIDEMARK_CLUSTER_SEED=10001"),
     long("restores", Lane.BATCH, "500", "TIDEMARK_RESTORE_SEED=10001"),
@@ -85,9 +94,8 @@ PARTS = [
     arm64("arm64", "released pages package conformance"),
     arm64("arm64-kernels", "kernel kernel-16k"),
     arm64("arm64-units", "unit"),
-    # The exhaustive engine tests are too slow under emulation.
-    arm64("arm64-engine", "engine -- formats:: portability:: crash:: export:: field_types:: overwrites::"),
+    arm64("arm64-engine", "engine", "-- formats:: portability:: crash:: export:: field_types:: overwrites::"),
     Part("unstable", Lane.BATCH, "scripts/test-long unstable", None),
     Part("deny", Lane.BATCH, "scripts/test-long deny", None),
-    Part("miri", Lane.BATCH, "scripts/test-long miri", None),
+    Part("miri", Lane.BATCH, "scripts/test-long miri", None, short_arguments="small"),
 ]

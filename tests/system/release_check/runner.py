@@ -13,7 +13,7 @@ from .parts import Lane, Part
 # The time that an interrupted part gets to stop its servers and unmount its file systems.
 CLEANUP_SECONDS = 20
 # A part that hangs must not block its lane forever.
-PART_SECONDS_MAX = 3 * 3600
+PART_SECONDS_MAX = 72 * 3600
 
 
 class Job:

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 from .journal import Journal
-from .parts import PARTS, Lane, Part
+from .parts import PARTS, Lane, Part, shortened
 from .runner import run
 
 
@@ -48,7 +48,19 @@ class RunnerTest(unittest.TestCase):
         self.assertFalse(later.has_passed(part))
         self.assertRegex(later.result(part), r"^passed in \d+ s on a; earlier failures: 1$")
 
+    def test_long_tests_get_a_length_only_in_a_short_run(self) -> None:
+        self.assertEqual([part.name for part in PARTS if re.search(r"test-long \w+ \d", part.command)], [])
+        kill = next(part for part in PARTS if part.name == "kill")
+        self.assertEqual(shortened(kill).command, "scripts/test-long kill 30")
+
     def test_every_long_test_is_a_part(self) -> None:
         script = (Path(__file__).parents[3] / "scripts/test-long").read_text()
         used = re.findall(r"test-long (\w+)", " ".join(part.command for part in PARTS))
         self.assertEqual(set(used), set(re.findall(r"^part_(\w+)", script, re.MULTILINE)))
+
+    def test_every_long_test_runs_each_night(self) -> None:
+        root = Path(__file__).parents[3]
+        parts = re.findall(r"^part_(\w+)", (root / "scripts/test-long").read_text(), re.MULTILINE)
+        workflow = (root / ".github/workflows/nightly.yml").read_text()
+        scheduled = re.findall(r"(\w+),", workflow.split("part: [")[1].split("]")[0])
+        self.assertEqual(set(parts), {*scheduled, *re.findall(r"run: scripts/test-long (\w+)", workflow)})
