@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use crate::data::binary::{BinaryCodec, Malformed, take_byte};
+use crate::disk::Operation;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -13,7 +14,7 @@ pub enum Error {
     /// Data on disk is corrupt.
     Corrupted { file: String, offset: u64, what: String },
     /// A system call failed.
-    Io { operation: Cow<'static, str>, path: String, errno: i32 },
+    Io { operation: Operation, path: String, errno: i32 },
     /// An earlier write or sync failed, so writes are disabled until a restart.
     ReadOnly { reason: String },
     /// The disk is out of space.
@@ -36,10 +37,13 @@ impl Error {
     /// Other queries hold the memory that a query needs.
     pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed("query pool") };
 
+    /// The name in the [`Limit`](Self::Limit) of a scan that selects too many series.
+    pub const SERIES_LIMIT: &str = "max-select-series";
+
     /// Returns whether removing a file or directory failed while the disk is still writable. No data is lost,
     /// so the removal can be retried.
     pub fn is_failed_removal(&self) -> bool {
-        matches!(self, Self::Io { operation, .. } if operation.starts_with("remove"))
+        matches!(self, Self::Io { operation: Operation::Remove | Operation::RemoveDirectory, .. })
             && !self.is_failed_write()
     }
 
@@ -47,11 +51,15 @@ impl Error {
     /// unknown, so the engine stops writing until a restart has reread it.
     pub fn is_failed_write(&self) -> bool {
         match self {
-            Self::Io { operation, errno, .. } => match &**operation {
-                "write" | "sync" => true,
-                "read" | "open" | "length" | "list" | "free bytes" | "remove" | "remove directory" => {
-                    *errno == libc::EROFS
-                }
+            Self::Io { operation, errno, .. } => match operation {
+                Operation::Write | Operation::Sync => true,
+                Operation::Read
+                | Operation::Open
+                | Operation::Length
+                | Operation::List
+                | Operation::FreeBytes
+                | Operation::Remove
+                | Operation::RemoveDirectory => *errno == libc::EROFS,
                 // A missing file, or running out of descriptors or memory, does not indicate a disk failure.
                 _ => !matches!(*errno, libc::ENOENT | libc::EMFILE | libc::ENFILE | libc::ENOMEM),
             },
@@ -94,7 +102,7 @@ impl BinaryCodec for Error {
         match self {
             Self::Corrupted { file, offset, what } => put_parts(out, 0, [file, what], [*offset, 0]),
             Self::Io { operation, path, errno } => {
-                put_parts(out, 1, [operation, path], [u64::from(errno.unsigned_abs()), 0]);
+                put_parts(out, 1, [operation.name(), path], [u64::from(errno.unsigned_abs()), 0]);
             }
             Self::ReadOnly { reason } => put_parts(out, 2, [reason, ""], [0; 2]),
             Self::DiskFull { free_bytes } => put_parts(out, 3, [""; 2], [*free_bytes, 0]),
@@ -115,7 +123,7 @@ impl BinaryCodec for Error {
             0 => Self::Corrupted { file: first, offset: number, what: second },
             1 => {
                 let errno = i32::try_from(number).map_err(|_| Malformed("errno is out of range"))?;
-                Self::Io { operation: first.into(), path: second, errno }
+                Self::Io { operation: Operation::from_name(&first), path: second, errno }
             }
             2 => Self::ReadOnly { reason: first },
             3 => Self::DiskFull { free_bytes: number },

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
+use tidemark_engine::disk::Operation;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::store::DeleteRequest;
 use tidemark_model::TimeRange;
@@ -105,7 +106,7 @@ fn failed_read_returns_an_error_and_store_stays_writable() {
         disk.fail_read(at);
         match run(&store, read_all(&store)) {
             Ok(stored) => assert!(allowed_states.contains(&normalized(stored)), "read {at} failed"),
-            Err(Error::Io { operation, .. }) if operation == "read" => errors += 1,
+            Err(Error::Io { operation: Operation::Read, .. }) => errors += 1,
             Err(error) => panic!("read {at} failed: {error}"),
         }
         assert_eq!(store.read_only_error(), None);

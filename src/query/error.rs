@@ -114,7 +114,7 @@ impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::Budget { requested, max } => Self::MemoryLimitExceeded { requested, max },
-            EngineError::Limit { name, requested, max } if name == "max-select-series" => {
+            EngineError::Limit { name, requested, max } if name == EngineError::SERIES_LIMIT => {
                 Self::TooManySeries { requested, max }
             }
             EngineError::Cancelled => Self::Killed,

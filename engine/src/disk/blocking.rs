@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use super::file_system::{create_root, free_bytes, ignore_not_found, list_dir, sync_dir, with_context};
 use super::overlay::OverlayDisk;
-use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode, Operation};
 use crate::error::Result;
 
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl Disk for BlockingDisk {
         use std::os::unix::fs::OpenOptionsExt;
         let path = match &self.overlay {
             Some(overlay) if mode != OpenMode::Read => {
-                with_context("open", path.as_ref(), overlay.copy_up(path.as_ref()))?
+                with_context(Operation::Open, path.as_ref(), overlay.copy_up(path.as_ref()))?
             }
             _ => self.path(path),
         };
@@ -63,40 +63,48 @@ impl Disk for BlockingDisk {
             OpenMode::Write => options.read(true).write(true).create(true),
             OpenMode::WriteDurable => options.read(true).write(true).create(true).custom_flags(libc::O_DSYNC),
         };
-        let file = with_context("open", &path, options.open(&path))?;
+        let file = with_context(Operation::Open, &path, options.open(&path))?;
         Ok(BlockingFile { file, path })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
         if let Some(overlay) = &self.overlay {
-            return with_context("rename", from.as_ref(), overlay.rename(from.as_ref(), to.as_ref()));
+            return with_context(
+                Operation::Rename,
+                from.as_ref(),
+                overlay.rename(from.as_ref(), to.as_ref()),
+            );
         }
         let from = self.path(from);
-        with_context("rename", &from, fs::rename(&from, self.path(to)))
+        with_context(Operation::Rename, &from, fs::rename(&from, self.path(to)))
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         if let Some(overlay) = &self.overlay {
-            return with_context("remove", path.as_ref(), overlay.remove(path.as_ref()));
+            return with_context(Operation::Remove, path.as_ref(), overlay.remove(path.as_ref()));
         }
         let path = self.path(path);
-        with_context("remove", &path, ignore_not_found(fs::remove_file(&path)))
+        with_context(Operation::Remove, &path, ignore_not_found(fs::remove_file(&path)))
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
         if let Some(overlay) = &self.overlay {
-            return with_context("remove", path.as_ref(), overlay.remove(path.as_ref()));
+            return with_context(Operation::Remove, path.as_ref(), overlay.remove(path.as_ref()));
         }
         let path = self.path(path);
-        with_context("remove", &path, ignore_not_found(fs::remove_dir(&path)))
+        with_context(Operation::Remove, &path, ignore_not_found(fs::remove_dir(&path)))
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         if let Some(overlay) = &self.overlay {
-            return with_context("create directory", path.as_ref(), overlay.create_dir(path.as_ref()));
+            return with_context(
+                Operation::CreateDirectory,
+                path.as_ref(),
+                overlay.create_dir(path.as_ref()),
+            );
         }
         let path = self.path(path);
-        with_context("create directory", &path, create_root(&path))
+        with_context(Operation::CreateDirectory, &path, create_root(&path))
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
@@ -105,7 +113,7 @@ impl Disk for BlockingDisk {
             return Ok(());
         }
         let path = self.path(path);
-        with_context("sync", &path, sync_dir(&path))
+        with_context(Operation::Sync, &path, sync_dir(&path))
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
@@ -113,12 +121,12 @@ impl Disk for BlockingDisk {
             None => list_dir(&self.path(path)),
             Some(overlay) => overlay.list(path.as_ref()),
         };
-        with_context("list", &self.root.join(path), listed)
+        with_context(Operation::List, &self.root.join(path), listed)
     }
 
     async fn free_bytes(&self) -> Result<u64> {
         let dir = self.overlay.as_ref().map_or(&*self.root, |overlay| overlay.changes_dir());
-        with_context("free bytes", dir, free_bytes(dir))
+        with_context(Operation::FreeBytes, dir, free_bytes(dir))
     }
 }
 
@@ -126,25 +134,25 @@ impl DiskFile for BlockingFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         let remaining = self.length().await?.saturating_sub(offset);
         let mut bytes = vec![0; length.min(usize::try_from(remaining).unwrap_or(usize::MAX))];
-        with_context("read", &self.path, self.file.read_exact_at(&mut bytes, offset))?;
+        with_context(Operation::Read, &self.path, self.file.read_exact_at(&mut bytes, offset))?;
         Ok(bytes)
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
-        with_context("write", &self.path, self.file.write_all_at(buffer.as_slice(), offset))?;
+        with_context(Operation::Write, &self.path, self.file.write_all_at(buffer.as_slice(), offset))?;
         Ok(buffer)
     }
 
     async fn sync(&self) -> Result<()> {
-        with_context("sync", &self.path, self.file.sync_all())
+        with_context(Operation::Sync, &self.path, self.file.sync_all())
     }
 
     async fn length(&self) -> Result<u64> {
-        with_context("length", &self.path, self.file.metadata().map(|metadata| metadata.len()))
+        with_context(Operation::Length, &self.path, self.file.metadata().map(|metadata| metadata.len()))
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        with_context("truncate", &self.path, self.file.set_len(length))
+        with_context(Operation::Truncate, &self.path, self.file.set_len(length))
     }
 
     async fn close(self) -> Result<()> {

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::DirEntry;
+use super::Operation;
 use crate::error::Error;
 
 /// The free space assumed on a file system that reports no size, such as ramfs or some FUSE mounts. It is
@@ -13,20 +14,16 @@ use crate::error::Error;
 const UNKNOWN_FREE_BYTES: u64 = 1 << 50;
 
 /// Converts an errno to an engine error. ENOSPC and EDQUOT become [`Error::DiskFull`].
-pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
+pub(super) fn disk_error(operation: Operation, path: &Path, errno: i32) -> Error {
     match errno {
         libc::ENOSPC | libc::EDQUOT => {
             Error::DiskFull { free_bytes: reported_free_bytes(path).ok().flatten().unwrap_or(0) }
         }
-        errno => Error::Io { operation: operation.into(), path: path.display().to_string(), errno },
+        errno => Error::Io { operation, path: path.display().to_string(), errno },
     }
 }
 
-pub(super) fn with_context<T>(
-    operation: &'static str,
-    path: &Path,
-    result: io::Result<T>,
-) -> Result<T, Error> {
+pub(super) fn with_context<T>(operation: Operation, path: &Path, result: io::Result<T>) -> Result<T, Error> {
     result.map_err(|error| disk_error(operation, path, error.raw_os_error().unwrap_or(libc::EIO)))
 }
 

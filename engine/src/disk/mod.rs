@@ -13,6 +13,7 @@ mod buffer;
 pub mod file_system;
 mod gate;
 pub(crate) mod memory;
+mod operation;
 mod overlay;
 mod read_range;
 mod removal;
@@ -29,6 +30,7 @@ mod write_lock;
 use crate::error::Result;
 
 pub use buffer::AlignedBuffer;
+pub use operation::Operation;
 pub(crate) use removal::ignore_failed_removal;
 pub use removal::{RemovalOutcome, remove_engine_files};
 

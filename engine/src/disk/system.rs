@@ -9,7 +9,7 @@ use super::reserve::{Reserves, allocate_ahead};
 use super::spares::SpareKind;
 use super::threaded::{IoThreads, ThreadedDisk, ThreadedFile};
 use super::uring::{UringDisk, UringFile};
-use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode, Operation};
 use crate::error::{Error, Result};
 
 /// Each further attempt releases this much more, for directories and the file system's own records.
@@ -79,7 +79,10 @@ impl SystemDisk {
         call: impl FnOnce(&Reserves, &Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reserves, path) = (self.shared.reserves.clone(), self.shared.root.join(path.trim_matches('/')));
-        forward!(&self.shared.backend, run_blocking("free bytes", &path, move |path| call(&reserves, path)))
+        forward!(
+            &self.shared.backend,
+            run_blocking(Operation::FreeBytes, &path, move |path| call(&reserves, path))
+        )
     }
 
     /// Returns whether a statement or the node itself fails if this handle finds no space.

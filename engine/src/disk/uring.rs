@@ -32,7 +32,7 @@ use super::file_system::{
 };
 use super::read_range::read_range;
 use super::write_lock::{acquire_write_lock, try_lock};
-use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, sysfs};
+use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, Operation, sysfs};
 use crate::error::{Error, Result};
 use crate::task::relayed;
 
@@ -166,11 +166,14 @@ impl UringDisk {
         if let Some(&allows_direct) = self.unpolled.borrow().dirs.get(dir) {
             return Ok(allows_direct);
         }
-        let device = self.run_blocking("open", dir, |dir| Ok(std::fs::metadata(dir)?.dev())).await?;
+        let device = self.run_blocking(Operation::Open, dir, |dir| Ok(std::fs::metadata(dir)?.dev())).await?;
         let cached = self.unpolled.borrow().devices.get(&device).copied();
         let allows_direct = match cached {
             Some(allows_direct) => allows_direct,
-            None => self.run_blocking("open", dir, move |_| Ok(sysfs::is_device_readable(device))).await?,
+            None => {
+                self.run_blocking(Operation::Open, dir, move |_| Ok(sysfs::is_device_readable(device)))
+                    .await?
+            }
         };
         if allows_direct && cached.is_none() {
             self.disable_device_polling(dir).await?;
@@ -185,21 +188,22 @@ impl UringDisk {
     }
 
     async fn disable_device_polling(&self, dir: &Path) -> Result<()> {
-        let directory =
-            relayed(BufferedFile::open(dir)).await.map_err(|error| glommio_error("open", dir, &error))?;
+        let directory = relayed(BufferedFile::open(dir))
+            .await
+            .map_err(|error| glommio_error(Operation::Open, dir, &error))?;
         let unnamed_file =
             relayed(OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory).await))
                 .await;
-        relayed(directory.close()).await.map_err(|error| glommio_error("close", dir, &error))?;
+        relayed(directory.close()).await.map_err(|error| glommio_error(Operation::Close, dir, &error))?;
         if let Ok(file) = unnamed_file {
-            return relayed(file.close()).await.map_err(|error| glommio_error("close", dir, &error));
+            return relayed(file.close()).await.map_err(|error| glommio_error(Operation::Close, dir, &error));
         }
         // The file system does not support O_TMPFILE or O_DIRECT.
         let path = dir.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
         if let Ok(handle) = open_file(OpenOptions::new().write(true).create(true), &path).await {
             UringFile { handle, path: path.clone() }.close().await?;
             // A leftover empty file is harmless, so do not fail the open.
-            let _ = self.run_blocking("remove", &path, |path| std::fs::remove_file(path)).await;
+            let _ = self.run_blocking(Operation::Remove, &path, |path| std::fs::remove_file(path)).await;
         }
         Ok(())
     }
@@ -207,7 +211,7 @@ impl UringDisk {
     /// Runs file system calls on the blocking thread, so that they cannot stall the core.
     pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
-        operation: &'static str,
+        operation: Operation,
         path: &Path,
         operation_fn: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -251,37 +255,39 @@ impl Disk for UringDisk {
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let to = self.path(to);
-        self.run_blocking("rename", &self.path(from), move |from| std::fs::rename(from, &to)).await
+        self.run_blocking(Operation::Rename, &self.path(from), move |from| std::fs::rename(from, &to)).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         let remove = |path: &Path| ignore_not_found(std::fs::remove_file(path));
-        self.run_blocking("remove", &self.path(path), remove).await
+        self.run_blocking(Operation::Remove, &self.path(path), remove).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
         // Other cores also remove directories that this one has used, so forget them all.
         self.unpolled.borrow_mut().dirs.clear();
         let remove = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
-        self.run_blocking("remove directory", &self.path(path), remove).await
+        self.run_blocking(Operation::RemoveDirectory, &self.path(path), remove).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let root = self.root.to_path_buf();
-        self.run_blocking("create directory", &self.path(path), move |path| create_and_sync_dirs(path, &root))
-            .await
+        self.run_blocking(Operation::CreateDirectory, &self.path(path), move |path| {
+            create_and_sync_dirs(path, &root)
+        })
+        .await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        self.run_blocking("sync directory", &self.path(path), sync_dir).await
+        self.run_blocking(Operation::SyncDirectory, &self.path(path), sync_dir).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        self.run_blocking("list", &self.path(path), list_dir).await
+        self.run_blocking(Operation::List, &self.path(path), list_dir).await
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.run_blocking("free bytes", &self.root, free_bytes).await
+        self.run_blocking(Operation::FreeBytes, &self.root, free_bytes).await
     }
 }
 
@@ -292,7 +298,7 @@ impl UringFile {
             Handle::Direct(file) => relayed(file.read_at_aligned(offset, length)).await,
             Handle::Buffered(file) => relayed(file.read_at(offset, length)).await,
         };
-        result.map_err(|error| self.error("read", &error))
+        result.map_err(|error| self.error(Operation::Read, &error))
     }
 
     /// Issues one write of whole blocks, and returns the number of bytes written.
@@ -311,10 +317,10 @@ impl UringFile {
                 relayed(file.write_at(bytes.as_slice().to_vec(), offset)).await
             }
         };
-        result.map_err(|error| self.error("write", &error))
+        result.map_err(|error| self.error(Operation::Write, &error))
     }
 
-    fn error(&self, operation: &'static str, error: &GlommioError<()>) -> Error {
+    fn error(&self, operation: Operation, error: &GlommioError<()>) -> Error {
         glommio_error(operation, &self.path, error)
     }
 }
@@ -344,7 +350,7 @@ impl DiskFile for UringFile {
             let aligned_count = count - count % BLOCK_BYTES;
             if aligned_count == 0 {
                 return Err(disk_error(
-                    "write",
+                    Operation::Write,
                     &self.path,
                     if count > 0 { libc::ENOSPC } else { libc::EIO },
                 ));
@@ -360,7 +366,7 @@ impl DiskFile for UringFile {
             Handle::Direct(file) => relayed(file.fdatasync()).await,
             Handle::Buffered(file) => relayed(file.fdatasync()).await,
         };
-        result.map_err(|error| self.error("sync", &error))
+        result.map_err(|error| self.error(Operation::Sync, &error))
     }
 
     async fn length(&self) -> Result<u64> {
@@ -368,7 +374,11 @@ impl DiskFile for UringFile {
         // SAFETY: the handle keeps the descriptor open. Reads and writes do not use the file position.
         let end = unsafe { libc::lseek(self.handle.descriptor(), 0, libc::SEEK_END) };
         u64::try_from(end).map_err(|_| {
-            disk_error("length", &self.path, io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
+            disk_error(
+                Operation::Length,
+                &self.path,
+                io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO),
+            )
         })
     }
 
@@ -378,7 +388,7 @@ impl DiskFile for UringFile {
             Handle::Direct(file) => relayed(file.truncate(length)).await,
             Handle::Buffered(file) => relayed(file.truncate(length)).await,
         };
-        result.map_err(|error| self.error("truncate", &error))
+        result.map_err(|error| self.error(Operation::Truncate, &error))
     }
 
     async fn close(self) -> Result<()> {
@@ -387,7 +397,7 @@ impl DiskFile for UringFile {
             Handle::Direct(file) => relayed(file.close()).await,
             Handle::Buffered(file) => relayed(file.close()).await,
         };
-        result.map_err(|error| glommio_error("close", &path, &error))
+        result.map_err(|error| glommio_error(Operation::Close, &path, &error))
     }
 }
 
@@ -401,12 +411,12 @@ async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
     let Ok(direct) = relayed(options.dma_open(descriptor_path(&buffered).await)).await else {
         return Ok(Handle::Buffered(buffered));
     };
-    relayed(buffered.close()).await.map_err(|error| glommio_error("close", path, &error))?;
+    relayed(buffered.close()).await.map_err(|error| glommio_error(Operation::Close, path, &error))?;
     Ok(Handle::Direct(direct))
 }
 
 async fn open_buffered(options: &OpenOptions, path: &Path) -> Result<BufferedFile> {
-    relayed(options.buffered_open(path)).await.map_err(|error| glommio_error("open", path, &error))
+    relayed(options.buffered_open(path)).await.map_err(|error| glommio_error(Operation::Open, path, &error))
 }
 
 /// Returns the path of an open file in `/proc`.
@@ -429,7 +439,7 @@ async fn proc_directory() -> PathBuf {
     directory
 }
 
-fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>) -> Error {
+fn glommio_error(operation: Operation, path: &Path, error: &GlommioError<()>) -> Error {
     // glommio looks up the path again after an open. If that lookup fails, its error has an `ErrorKind` but
     // no errno.
     let is_missing = matches!(
@@ -681,7 +691,7 @@ pub(crate) mod tests {
     fn missing_file_error_has_path_and_errno() {
         on_disk(|disk| async move {
             match disk.open("nothing", OpenMode::Read).await {
-                Err(Error::Io { operation, path, errno: libc::ENOENT }) if operation == "open" => {
+                Err(Error::Io { operation: Operation::Open, path, errno: libc::ENOENT }) => {
                     assert!(path.ends_with("nothing"))
                 }
                 other => panic!("{:?}", other.err()),
@@ -689,7 +699,7 @@ pub(crate) mod tests {
             let renamed = disk.rename("nothing", "x").await;
             assert!(matches!(
                 renamed,
-                Err(Error::Io { operation, errno: libc::ENOENT, .. }) if operation == "rename"
+                Err(Error::Io { operation: Operation::Rename, errno: libc::ENOENT, .. })
             ));
             assert!(disk.sync_dir("nowhere").await.is_err());
         });

@@ -5,6 +5,7 @@ use std::os::fd::RawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::Operation;
 use super::file_system::disk_error;
 use crate::error::Result;
 
@@ -27,7 +28,7 @@ pub(super) async fn acquire_write_lock(
     let started = Instant::now();
     while let Err(error) = attempt().await {
         if error.kind() != io::ErrorKind::WouldBlock || started.elapsed() > WRITE_LOCK_TIMEOUT {
-            return Err(disk_error("lock", path, error.raw_os_error().unwrap_or(libc::EIO)));
+            return Err(disk_error(Operation::Lock, path, error.raw_os_error().unwrap_or(libc::EIO)));
         }
         sleep(WRITE_LOCK_RETRY_INTERVAL).await;
     }

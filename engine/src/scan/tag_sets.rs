@@ -180,7 +180,7 @@ pub(super) fn access_pattern(request: &ScanRequest) -> AccessPattern {
 /// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
 pub(crate) fn check_series_limit(series_count: u64, max: u64) -> Result<()> {
     if max > 0 && series_count > max {
-        return Err(Error::Limit { name: "max-select-series".into(), requested: max + 1, max });
+        return Err(Error::Limit { name: Error::SERIES_LIMIT.into(), requested: max + 1, max });
     }
     Ok(())
 }

@@ -224,7 +224,7 @@ mod tests {
         let text = || format!("node 2: {}", DISCARD_PHRASES.join(", "));
         let engine_errors = [
             Error::Corrupted { file: text(), offset: 0, what: text() },
-            Error::Io { operation: "write".into(), path: text(), errno: libc::EIO },
+            Error::Io { operation: tidemark_engine::disk::Operation::Write, path: text(), errno: libc::EIO },
             Error::ReadOnly { reason: text() },
             Error::DiskFull { free_bytes: 0 },
             Error::Full { what: text().into() },

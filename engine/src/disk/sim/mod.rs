@@ -24,7 +24,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode, Operation};
 use crate::error::{Error, Result};
 use state::{DirChange, Entry, Inode, Outcome, Random, State, apply_to_entries, normalize_path, parent_of};
 
@@ -367,7 +367,7 @@ impl SimDisk {
     }
 
     /// Returns `Ok` while the disk is running. Otherwise fails or hangs, according to the stop mode.
-    async fn check_running(&self, operation: &'static str, path: &str) -> Result<()> {
+    async fn check_running(&self, operation: Operation, path: &str) -> Result<()> {
         let stopped = self.state.borrow().stopped;
         match stopped {
             None => Ok(()),
@@ -378,7 +378,7 @@ impl SimDisk {
 
     /// Completes an operation after its simulated latency. Returns EIO if `outcome` is `Fails`. If the disk
     /// has stopped, or `outcome` stops it, fails or hangs according to the stop mode.
-    async fn complete(&self, outcome: Outcome, operation: &'static str, path: &str) -> Result<()> {
+    async fn complete(&self, outcome: Outcome, operation: Operation, path: &str) -> Result<()> {
         if outcome == Outcome::StopsDisk {
             self.state.borrow_mut().stop();
         } else {
@@ -388,14 +388,17 @@ impl SimDisk {
         match outcome {
             Outcome::Fails => {
                 self.state.borrow_mut().has_failed = true;
-                self.state.borrow_mut().stuck_files.extend((operation != "read").then(|| path.to_owned()));
+                self.state
+                    .borrow_mut()
+                    .stuck_files
+                    .extend((operation != Operation::Read).then(|| path.to_owned()));
                 Err(io_error(operation, path, libc::EIO))
             }
             _ => Ok(()),
         }
     }
 
-    async fn apply_dir_change(&self, operation: &'static str, path: &str, change: DirChange) -> Result<()> {
+    async fn apply_dir_change(&self, operation: Operation, path: &str, change: DirChange) -> Result<()> {
         self.check_running(operation, path).await?;
         let outcome = {
             let mut state = self.state.borrow_mut();
@@ -413,22 +416,22 @@ impl Disk for SimDisk {
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<SimFile> {
         let path = normalize_path(path);
-        self.check_running("open", &path).await?;
+        self.check_running(Operation::Open, &path).await?;
         let existing = self.state.borrow().entries.get(&path).cloned();
         let inode = match existing {
             Some(Entry::File(inode)) => {
                 self.delay().await;
                 inode
             }
-            Some(Entry::Dir) => return Err(io_error("open", &path, libc::EISDIR)),
-            None if mode == OpenMode::Read => return Err(io_error("open", &path, libc::ENOENT)),
+            Some(Entry::Dir) => return Err(io_error(Operation::Open, &path, libc::EISDIR)),
+            None if mode == OpenMode::Read => return Err(io_error(Operation::Open, &path, libc::ENOENT)),
             None => {
                 if !self.state.borrow().is_dir(parent_of(&path)) {
-                    return Err(io_error("open", &path, libc::ENOENT));
+                    return Err(io_error(Operation::Open, &path, libc::ENOENT));
                 }
                 let inode = Rc::new(RefCell::new(Inode::default()));
                 let change = vec![(path.clone(), Some(Entry::File(inode.clone())))];
-                self.apply_dir_change("open", &path, change).await?;
+                self.apply_dir_change(Operation::Open, &path, change).await?;
                 inode
             }
         };
@@ -444,27 +447,29 @@ impl Disk for SimDisk {
             Some(Entry::Dir) => {
                 return Err(Error::Invalid(format!("BUG: cannot rename {from}: it is a directory")));
             }
-            None => return Err(io_error("rename", &from, libc::ENOENT)),
+            None => return Err(io_error(Operation::Rename, &from, libc::ENOENT)),
         };
         if !self.state.borrow().is_dir(parent_of(&to)) {
-            return Err(io_error("rename", &to, libc::ENOENT));
+            return Err(io_error(Operation::Rename, &to, libc::ENOENT));
         }
         let change = vec![(from.clone(), None), (to, Some(entry))];
-        self.apply_dir_change("rename", &from, change).await
+        self.apply_dir_change(Operation::Rename, &from, change).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         let path = normalize_path(path);
         let existing = self.state.borrow().entries.get(&path).cloned();
         match existing {
-            None => self.check_running("remove", &path).await,
-            Some(Entry::Dir) => Err(io_error("remove", &path, libc::EISDIR)),
-            Some(_) if self.state.borrow().fails_removals => Err(io_error("remove", &path, libc::EBUSY)),
+            None => self.check_running(Operation::Remove, &path).await,
+            Some(Entry::Dir) => Err(io_error(Operation::Remove, &path, libc::EISDIR)),
+            Some(_) if self.state.borrow().fails_removals => {
+                Err(io_error(Operation::Remove, &path, libc::EBUSY))
+            }
             Some(Entry::File(inode)) => {
                 if inode.borrow().handles > 0 {
                     self.state.borrow_mut().removed_while_open.push(path.clone());
                 }
-                self.apply_dir_change("remove", &path, vec![(path.clone(), None)]).await
+                self.apply_dir_change(Operation::Remove, &path, vec![(path.clone(), None)]).await
             }
         }
     }
@@ -472,24 +477,24 @@ impl Disk for SimDisk {
     async fn remove_dir(&self, path: &str) -> Result<()> {
         let path = normalize_path(path);
         if !self.state.borrow().is_dir(&path) {
-            return self.check_running("remove directory", &path).await;
+            return self.check_running(Operation::RemoveDirectory, &path).await;
         }
         if self.state.borrow().entries.keys().any(|name| parent_of(name) == path) {
-            return Err(io_error("remove directory", &path, libc::ENOTEMPTY));
+            return Err(io_error(Operation::RemoveDirectory, &path, libc::ENOTEMPTY));
         }
-        self.apply_dir_change("remove directory", &path, vec![(path.clone(), None)]).await
+        self.apply_dir_change(Operation::RemoveDirectory, &path, vec![(path.clone(), None)]).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let path = normalize_path(path);
-        self.check_running("create directory", &path).await?;
+        self.check_running(Operation::CreateDirectory, &path).await?;
         let mut ends: Vec<usize> = path.match_indices('/').map(|(at, _)| at).collect();
         ends.push(path.len());
         for end in ends {
             let part = &path[..end];
             if !self.state.borrow().is_dir(part) {
                 let change = vec![(part.to_owned(), Some(Entry::Dir))];
-                self.apply_dir_change("create directory", part, change).await?;
+                self.apply_dir_change(Operation::CreateDirectory, part, change).await?;
             }
             self.sync_dir(parent_of(part)).await?;
         }
@@ -498,16 +503,16 @@ impl Disk for SimDisk {
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
         let path = normalize_path(path);
-        self.check_running("sync directory", &path).await?;
+        self.check_running(Operation::SyncDirectory, &path).await?;
         if !self.state.borrow().is_dir(&path) {
-            return Err(io_error("sync directory", &path, libc::ENOENT));
+            return Err(io_error(Operation::SyncDirectory, &path, libc::ENOENT));
         }
         let outcome = {
             let mut state = self.state.borrow_mut();
             state.count_sync()
         };
         let pending = self.state.borrow().pending_dir_changes.len();
-        self.complete(outcome, "sync directory", &path).await?;
+        self.complete(outcome, Operation::SyncDirectory, &path).await?;
         self.state.borrow_mut().sync_dir_changes(&path, pending);
         Ok(())
     }
@@ -515,7 +520,7 @@ impl Disk for SimDisk {
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
         let path = normalize_path(path);
         if !self.state.borrow().is_dir(&path) {
-            self.check_running("list", &path).await?;
+            self.check_running(Operation::List, &path).await?;
             self.delay().await;
             return Ok(Vec::new());
         }
@@ -539,7 +544,7 @@ impl Disk for SimDisk {
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.check_running("free bytes", "").await?;
+        self.check_running(Operation::FreeBytes, "").await?;
         Ok(self.state.borrow().free_bytes(self.has_claim))
     }
 
@@ -564,9 +569,9 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        self.disk.check_running("read", &self.path).await?;
+        self.disk.check_running(Operation::Read, &self.path).await?;
         let outcome = self.disk.state.borrow_mut().count_read();
-        self.disk.complete(outcome, "read", &self.path).await?;
+        self.disk.complete(outcome, Operation::Read, &self.path).await?;
         let inode = self.inode.borrow();
         let start = (offset as usize).min(inode.bytes.len());
         let end = start.saturating_add(length).min(inode.bytes.len());
@@ -584,7 +589,7 @@ impl DiskFile for SimFile {
         if self.disk.state.borrow().is_paused {
             self.disk.state.borrow_mut().stuck_files.insert(self.path.to_string());
         }
-        self.disk.check_running("write", &self.path).await?;
+        self.disk.check_running(Operation::Write, &self.path).await?;
         let offset = offset as usize;
         let bytes = buffer.as_slice();
         let (outcome, has_space) = {
@@ -606,7 +611,7 @@ impl DiskFile for SimFile {
             _ => bytes,
         };
         self.cache_write(offset, applied_bytes);
-        self.disk.complete(outcome, "write", &self.path).await?;
+        self.disk.complete(outcome, Operation::Write, &self.path).await?;
         if !has_space {
             return Err(Error::DiskFull { free_bytes: self.disk.state.borrow().free_bytes(false) });
         }
@@ -617,14 +622,14 @@ impl DiskFile for SimFile {
     }
 
     async fn sync(&self) -> Result<()> {
-        self.disk.check_running("sync", &self.path).await?;
+        self.disk.check_running(Operation::Sync, &self.path).await?;
         let outcome = self.disk.state.borrow_mut().count_sync();
         if outcome == Outcome::Fails {
             self.inode.borrow_mut().fail_sync(&mut self.disk.state.borrow_mut().random);
         }
         // A sync covers only the data written before it started.
         let blocks: Vec<usize> = self.inode.borrow().dirty.iter().copied().collect();
-        self.disk.complete(outcome, "sync", &self.path).await?;
+        self.disk.complete(outcome, Operation::Sync, &self.path).await?;
         let mut inode = self.inode.borrow_mut();
         for block in blocks {
             inode.sync_range(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
@@ -634,12 +639,12 @@ impl DiskFile for SimFile {
     }
 
     async fn length(&self) -> Result<u64> {
-        self.disk.check_running("length", &self.path).await?;
+        self.disk.check_running(Operation::Length, &self.path).await?;
         Ok(self.inode.borrow().bytes.len() as u64)
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        self.disk.check_running("truncate", &self.path).await?;
+        self.disk.check_running(Operation::Truncate, &self.path).await?;
         let outcome = self.disk.state.borrow_mut().count_change();
         {
             let mut inode = self.inode.borrow_mut();
@@ -651,7 +656,7 @@ impl DiskFile for SimFile {
                 inode.dirty.insert(length / BLOCK_BYTES);
             }
         }
-        self.disk.complete(outcome, "truncate", &self.path).await
+        self.disk.complete(outcome, Operation::Truncate, &self.path).await
     }
 
     async fn close(self) -> Result<()> {
@@ -660,6 +665,6 @@ impl DiskFile for SimFile {
     }
 }
 
-fn io_error(operation: &'static str, path: &str, errno: i32) -> Error {
-    Error::Io { operation: operation.into(), path: path.to_owned(), errno }
+fn io_error(operation: Operation, path: &str, errno: i32) -> Error {
+    Error::Io { operation, path: path.to_owned(), errno }
 }

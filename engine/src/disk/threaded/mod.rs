@@ -22,7 +22,7 @@ use super::file_system::{
 };
 use super::read_range::read_range;
 use super::write_lock::{acquire_write_lock, try_lock};
-use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, Operation};
 use crate::error::Result;
 
 pub use pool::IoThreads;
@@ -48,7 +48,7 @@ impl ThreadedDisk {
 
     pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
-        operation: &'static str,
+        operation: Operation,
         path: &Path,
         call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -58,7 +58,7 @@ impl ThreadedDisk {
     async fn run<T: Send + 'static>(
         &self,
         class: IoClass,
-        operation: &'static str,
+        operation: Operation,
         path: &Path,
         call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -77,7 +77,7 @@ impl Disk for ThreadedDisk {
             OpenMode::Write => IoClass::Bulk,
             OpenMode::WriteDurable => IoClass::Durable,
         };
-        let file = self.run(class, "open", &path, move |path| open_file(path, mode)).await?;
+        let file = self.run(class, Operation::Open, &path, move |path| open_file(path, mode)).await?;
         let file =
             ThreadedFile { file: Some(Arc::new(file)), path, class, threads: Rc::clone(&self.threads) };
         if mode != OpenMode::Read {
@@ -90,37 +90,40 @@ impl Disk for ThreadedDisk {
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let to = self.path(to);
-        self.run(IoClass::Namespace, "rename", &self.path(from), move |from| std::fs::rename(from, &to)).await
+        self.run(IoClass::Namespace, Operation::Rename, &self.path(from), move |from| {
+            std::fs::rename(from, &to)
+        })
+        .await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         let remove = |path: &Path| ignore_not_found(std::fs::remove_file(path));
-        self.run(IoClass::Namespace, "remove", &self.path(path), remove).await
+        self.run(IoClass::Namespace, Operation::Remove, &self.path(path), remove).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
         let remove = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
-        self.run(IoClass::Namespace, "remove directory", &self.path(path), remove).await
+        self.run(IoClass::Namespace, Operation::RemoveDirectory, &self.path(path), remove).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let root = self.root.to_path_buf();
-        self.run(IoClass::Namespace, "create directory", &self.path(path), move |path| {
+        self.run(IoClass::Namespace, Operation::CreateDirectory, &self.path(path), move |path| {
             create_and_sync_dirs(path, &root)
         })
         .await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        self.run(IoClass::Durable, "sync directory", &self.path(path), sync_dir).await
+        self.run(IoClass::Durable, Operation::SyncDirectory, &self.path(path), sync_dir).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        self.run(IoClass::Namespace, "list", &self.path(path), list_dir).await
+        self.run(IoClass::Namespace, Operation::List, &self.path(path), list_dir).await
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.run(IoClass::Namespace, "free bytes", &self.root, free_bytes).await
+        self.run(IoClass::Namespace, Operation::FreeBytes, &self.root, free_bytes).await
     }
 }
 
@@ -152,7 +155,7 @@ impl ThreadedFile {
             buffer.resize(count);
             Ok(Blocks(buffer))
         });
-        with_context("read", &self.path, read.await)
+        with_context(Operation::Read, &self.path, read.await)
     }
 }
 
@@ -167,19 +170,23 @@ impl DiskFile for ThreadedFile {
             "BUG: unaligned write"
         );
         let write = self.call(move |file| write_blocks(file, offset, buffer.as_slice()).map(|()| buffer));
-        with_context("write", &self.path, write.await)
+        with_context(Operation::Write, &self.path, write.await)
     }
 
     async fn sync(&self) -> Result<()> {
-        with_context("sync", &self.path, self.call(File::sync_data).await)
+        with_context(Operation::Sync, &self.path, self.call(File::sync_data).await)
     }
 
     async fn length(&self) -> Result<u64> {
-        with_context("length", &self.path, self.call(|file| file.metadata().map(|it| it.len())).await)
+        with_context(
+            Operation::Length,
+            &self.path,
+            self.call(|file| file.metadata().map(|it| it.len())).await,
+        )
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        with_context("truncate", &self.path, self.call(move |file| file.set_len(length)).await)
+        with_context(Operation::Truncate, &self.path, self.call(move |file| file.set_len(length)).await)
     }
 
     async fn close(mut self) -> Result<()> {

@@ -306,7 +306,7 @@ fn schema_queries_and_replies_round_trip() {
 fn errors_round_trip() {
     for error in [
         Error::Corrupted { file: "f".to_owned(), offset: 7, what: "a block".to_owned() },
-        Error::Io { operation: "read".into(), path: "p".to_owned(), errno: 5 },
+        Error::Io { operation: crate::disk::Operation::Read, path: "p".to_owned(), errno: 5 },
         Error::ReadOnly { reason: "r".to_owned() },
         Error::DiskFull { free_bytes: 9 },
         Error::Full { what: "query pool".into() },
