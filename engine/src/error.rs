@@ -29,6 +29,8 @@ pub enum Error {
     Cancelled,
     /// The store is closing, or the shard no longer exists.
     Closed,
+    /// A read needs current replicas, and one may lack rows. Other nodes receive it as `Invalid`.
+    StaleReplica,
     /// The request is invalid. The string explains why.
     Invalid(String),
 }
@@ -89,6 +91,7 @@ impl fmt::Display for Error {
             }
             Self::Cancelled => f.write_str("cancelled"),
             Self::Closed => f.write_str("closed"),
+            Self::StaleReplica => f.write_str("a replica may lack rows"),
             Self::Invalid(what) => f.write_str(what),
         }
     }
@@ -111,6 +114,7 @@ impl BinaryCodec for Error {
             Self::Budget { requested, max } => put_parts(out, 6, [""; 2], [*requested, *max]),
             Self::Cancelled => put_parts(out, 7, [""; 2], [0; 2]),
             Self::Closed => put_parts(out, 8, [""; 2], [0; 2]),
+            Self::StaleReplica => put_parts(out, 9, [&self.to_string(), ""], [0; 2]),
             Self::Invalid(what) => put_parts(out, 9, [what, ""], [0; 2]),
         }
     }

@@ -2,6 +2,8 @@
 
 use std::{fmt, io};
 
+use crate::mux::handshake::HandshakeError;
+
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a connection or a body ended early.
@@ -11,6 +13,8 @@ pub enum Error {
     Io(io::Error),
     /// The peer violated the protocol, or the response could not be written.
     Protocol(String),
+    /// One side of an RPC connection rejected the other.
+    Handshake(HandshakeError),
     /// The peer was inactive for too long. The string names the phase.
     Timeout(&'static str),
     /// A body exceeds the size limit, before or after decompression.
@@ -27,6 +31,7 @@ impl fmt::Display for Error {
         match self {
             Self::Io(error) => write!(f, "{error}"),
             Self::Protocol(message) => f.write_str(message),
+            Self::Handshake(error) => write!(f, "{error}"),
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::PoolFull { requested, limit } => {

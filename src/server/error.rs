@@ -66,7 +66,7 @@ impl From<NetError> for ApiError {
             NetError::TooLarge { .. } => Self::body_too_large(),
             NetError::PoolFull { .. } => Self::overload(error.to_string()),
             NetError::Gzip(text) => Self::bad_request(text),
-            NetError::Io(_) | NetError::Protocol(_) | NetError::Timeout(_) => {
+            NetError::Io(_) | NetError::Protocol(_) | NetError::Handshake(_) | NetError::Timeout(_) => {
                 Self::bad_request(error.to_string())
             }
         }
@@ -85,6 +85,7 @@ impl From<EngineError> for ApiError {
             | EngineError::Io { .. }
             | EngineError::Limit { .. }
             | EngineError::Budget { .. }
+            | EngineError::StaleReplica
             | EngineError::Invalid(_) => Self::internal(error.to_string()),
         }
     }

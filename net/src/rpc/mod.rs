@@ -30,7 +30,6 @@ pub fn nonce() -> Result<[u8; 16]> {
 
 /// Runs the handshake on a stream. The caller is responsible for the timeout.
 pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake) -> Result<HandshakeOutcome> {
-    let protocol_error = |error: HandshakeError| Error::Protocol(error.to_string());
     loop {
         let needed = handshake.bytes_needed();
         let output = handshake.take_output();
@@ -39,7 +38,7 @@ pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake)
             stream.flush().await?;
         }
         if needed == 0 {
-            return handshake.finish().ok_or_else(|| protocol_error(HandshakeError::WrongProtocol));
+            return handshake.finish().ok_or(Error::Handshake(HandshakeError::WrongProtocol));
         }
         let mut bytes = vec![0; needed];
         stream.read_exact(&mut bytes).await?;
@@ -47,7 +46,7 @@ pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake)
             // Send the rejection to the peer on a best-effort basis.
             let _ = stream.write_all(&handshake.take_output()).await;
             let _ = stream.close().await;
-            return Err(protocol_error(error));
+            return Err(Error::Handshake(error));
         }
     }
 }

@@ -36,10 +36,16 @@ const DECOMMISSIONED: &str =
 /// A monotonic time that is never reached.
 const NEVER: u64 = u64::MAX;
 
+/// Why a node has stopped serving clients.
+enum Fence {
+    Decommissioned,
+    Other(String),
+}
+
 /// The node-wide state that decides whether requests are admitted. All cores share it, and once they serve
 /// requests, only core 0 changes the fence and the lease.
 pub(super) struct Admission {
-    fence_reason: OnceLock<String>,
+    fence: OnceLock<Fence>,
     /// Set by the first core that learns of a shutdown.
     stopping: OnceLock<()>,
     /// When the lease expires, in monotonic time. `NEVER` on a single node, which needs no lease.
@@ -62,7 +68,7 @@ impl Default for Admission {
             time
         };
         Self {
-            fence_reason: OnceLock::new(),
+            fence: OnceLock::new(),
             stopping: OnceLock::new(),
             lease_expiry_ns: never(),
             wait_until_ns: never(),
@@ -86,7 +92,7 @@ impl Admission {
 impl Cores {
     /// Fences this node. Clients receive `reason` as the error. Only the first call has an effect.
     pub(crate) fn fence(&self, reason: String) {
-        if self.admission().fence_reason.set(reason.clone()).is_ok() {
+        if self.admission().fence.set(Fence::Other(reason.clone())).is_ok() {
             tracing::error!(reason, "this node has stopped serving clients");
         }
     }
@@ -95,14 +101,14 @@ impl Cores {
     pub(crate) fn fence_as_removed(&self, was_decommissioned: bool) {
         if !was_decommissioned {
             self.fence("this node was removed from the cluster; send requests to another node".to_owned());
-        } else if self.admission().fence_reason.set(DECOMMISSIONED.to_owned()).is_ok() {
+        } else if self.admission().fence.set(Fence::Decommissioned).is_ok() {
             tracing::info!("this node was decommissioned; stop it and delete its directories");
         }
     }
 
     /// Returns whether this node knows that its decommission has finished.
     pub(crate) fn is_decommissioned(&self) -> bool {
-        self.fence_reason() == Some(DECOMMISSIONED)
+        matches!(self.admission().fence.get(), Some(Fence::Decommissioned))
     }
 
     /// Fails with the error for clients if this node is draining. After a success, a write or delete must
@@ -116,7 +122,10 @@ impl Cores {
 
     /// Returns why this node is fenced, or `None` if it is not.
     pub(crate) fn fence_reason(&self) -> Option<&str> {
-        self.admission().fence_reason.get().map(String::as_str)
+        self.admission().fence.get().map(|fence| match fence {
+            Fence::Decommissioned => DECOMMISSIONED,
+            Fence::Other(reason) => reason.as_str(),
+        })
     }
 
     pub(crate) fn readiness(&self) -> &SharedReadiness {

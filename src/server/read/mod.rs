@@ -92,9 +92,6 @@ const EXACT_SUMS_LEVEL: u32 = 5;
 /// Below this feature level, a node may size its buffers from the memory limit in a scan request.
 const NODE_POOL_LEVEL: u32 = 5;
 
-/// The error of a read that [needs current replicas](FanOut::for_statement).
-pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
-
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 

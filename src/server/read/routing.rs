@@ -15,7 +15,7 @@ use super::messages::NOT_SERVING;
 use super::missed_deletes::{DeleteWait, MissedDeletes};
 use super::remote::{RemoteShards, unavailable_error};
 use super::replica_selection::{RemoteShard, ReplicaSelector, covering_range};
-use super::{FanOut, STALE_REPLICA_ERROR, ShardsByCore, freshness};
+use super::{FanOut, ShardsByCore, freshness};
 use crate::cores::ClusterProgress;
 
 /// The longest that a read waits for any replica of a shard to store this node's acknowledged writes. The
@@ -106,7 +106,7 @@ impl FanOut {
                 // A busy replica is no reason to settle for a stale one.
                 Ok(_) if is_overloaded && is_stale => return Err(Error::QUERY_POOL_FULL),
                 Ok(_) if self.needs_current_replicas && stale_ranges.iter().any(Option::is_some) => {
-                    return Err(Error::Invalid(STALE_REPLICA_ERROR.to_owned()));
+                    return Err(Error::StaleReplica);
                 }
                 Ok(result) => {
                     self.stale_range.set(covering_range(stale_ranges.into_iter().flatten()));

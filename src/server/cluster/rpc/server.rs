@@ -153,7 +153,7 @@ impl Server {
                 self.handshaker.spawn(negotiated.traffic_class, serving);
             }
             // Peers can learn this node's ID before it does. They retry.
-            Err(Error::Protocol(reason)) if reason == HandshakeError::Starting.to_string() => {}
+            Err(Error::Handshake(HandshakeError::Starting)) => {}
             Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }
     }

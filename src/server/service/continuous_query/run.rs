@@ -15,7 +15,6 @@ use tidemark_query::result::{Cell, CollectingSink};
 use super::pass::Step;
 use super::{Job, Service};
 use crate::cores::counters;
-use crate::read::STALE_REPLICA_ERROR;
 use crate::statement::executor::RequestContext;
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteRequest};
@@ -121,7 +120,7 @@ impl Service {
     async fn compute(&self, job: &Job, step: Step, now: i64) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
             match self.execute(job, step.range, step.stored.end, now, true).await {
-                Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
+                Err(QueryError::Engine(Error::StaleReplica)) => {}
                 result => return result.map(|filled| Outcome::Current { filled }),
             }
             // A stale replica may also lack the results that must be kept.

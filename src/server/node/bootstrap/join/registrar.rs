@@ -67,6 +67,8 @@ pub(super) struct Registrar<D> {
     is_blocked: Cell<bool>,
     has_registered: Cell<bool>,
     refusal: RefCell<Option<String>>,
+    /// Whether `refusal` is that the node was removed.
+    is_removed: Cell<bool>,
 }
 
 /// Builds a request with the Raft member ID that the node is going to use.
@@ -91,10 +93,18 @@ pub(super) async fn send(
 
 impl<D: Disk> Registrar<D> {
     pub(super) fn start(context: Context<D>) -> Rc<Self> {
-        let (contacts, electorate, is_blocked, has_registered, refusal) = Default::default();
+        let (contacts, electorate, is_blocked, has_registered, refusal, is_removed) = Default::default();
         let rollbacks = Cell::new(context.meta.rollbacks());
-        let registrar =
-            Rc::new(Self { context, contacts, electorate, rollbacks, is_blocked, has_registered, refusal });
+        let registrar = Rc::new(Self {
+            context,
+            contacts,
+            electorate,
+            rollbacks,
+            is_blocked,
+            has_registered,
+            refusal,
+            is_removed,
+        });
         registrar.context.runtime.spawn(Priority::Control, Rc::clone(&registrar).run());
         registrar
     }
@@ -236,12 +246,15 @@ impl<D: Disk> Registrar<D> {
                 self.rollbacks.set(meta.rollbacks());
                 delay = Duration::ZERO;
             }
-            Some((_, JoinResponse::Removed)) => self.refuse(self.message(Refusal::Removed)),
+            Some((_, JoinResponse::Removed)) if self.refusal.borrow().is_none() => {
+                self.is_removed.set(true);
+                self.refuse(self.message(Refusal::Removed));
+            }
             Some((_, JoinResponse::OnlyReplica)) => {
                 self.refuse(self.message(Refusal::OnlyReplicaDataMissing))
             }
             Some((_, JoinResponse::Refused(reason))) => self.refuse(reason),
-            None => {}
+            Some((_, JoinResponse::Removed)) | None => {}
         }
         contact.due_ns = runtime.monotonic_ns() + delay.as_nanos() as u64;
         self.contacts.borrow_mut().insert(address, contact);
@@ -269,7 +282,7 @@ impl<D: Disk> Registrar<D> {
         let reason = self.refusal.borrow().clone().unwrap_or_default();
         loop {
             match service.cores() {
-                Some(_) if reason == self.message(Refusal::Removed) => return on_removed(reason),
+                Some(_) if self.is_removed.get() => return on_removed(reason),
                 // A clone that exited would be restarted until it found the original down.
                 Some(cores) => break cores.fence(reason),
                 None => runtime.sleep(RETRY_INTERVAL).await,
