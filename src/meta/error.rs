@@ -67,24 +67,25 @@ pub enum MetaError {
 }
 
 impl MetaError {
-    /// Returns the message, with the name of the node that it is about in place of the id.
-    pub fn with_node_name(&self, meta: &ClusterMeta) -> String {
+    /// Returns the node that the message names by its id.
+    pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::LossBeingRepaired { node, .. }
             | Self::OnlyReplica { node, .. }
             | Self::LastNode { node, .. }
-            | Self::DeletePending(node) => self.to_string().replacen(
-                &format!("node {node}"),
-                &format!("node {}", node_name(meta, *node)),
-                1,
-            ),
-            _ => self.to_string(),
+            | Self::DeletePending(node) => Some(*node),
+            _ => None,
         }
     }
-}
 
-impl fmt::Display for MetaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Returns the message, with the name of the node that it is about in place of the id.
+    pub fn with_node_name(&self, meta: &ClusterMeta) -> String {
+        let name = self.node().map(|node| node_name(meta, node)).unwrap_or_default();
+        fmt::from_fn(|f| self.write(f, &name)).to_string()
+    }
+
+    /// Writes the message, in which `node` stands for [`Self::node`].
+    fn write(&self, f: &mut fmt::Formatter<'_>, node: &str) -> fmt::Result {
         match self {
             Self::DatabaseNotFound(name) => write!(f, "database not found: {name}"),
             Self::DatabaseExists(name) => write!(f, "database already exists: {name}"),
@@ -113,23 +114,23 @@ impl fmt::Display for MetaError {
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
             Self::LossNotFound(id) => write!(f, "loss report not found: {id}"),
-            Self::LossBeingRepaired { id, node } => write!(
+            Self::LossBeingRepaired { id, .. } => write!(
                 f,
                 "node {node} is still copying the shards of loss report {id}; try again when it has \
                  finished, or has been removed"
             ),
             Self::TooManyNodes => write!(f, "a cluster cannot have more than {NODES_MAX} nodes"),
-            Self::OnlyReplica { node, shards, first_shard: first } => write!(
+            Self::OnlyReplica { shards, first_shard: first, .. } => write!(
                 f,
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
                  them with SHOW SHARDS. Start the node and move them with `tidemarkd cluster decommission`, \
                  or discard their data with DROP SHARD or `tidemarkd cluster remove`"
             ),
-            Self::LastNode { node, role } => write!(
+            Self::LastNode { role, .. } => write!(
                 f,
                 "node {node} is the last {role} node that is not being decommissioned; add another one first"
             ),
-            Self::DeletePending(node) => {
+            Self::DeletePending(_) => {
                 write!(f, "node {node} is still applying a delete that it missed; try again shortly")
             }
             Self::FeatureLevel { supported, required } => write!(
@@ -149,6 +150,12 @@ impl fmt::Display for MetaError {
             }
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }
+    }
+}
+
+impl fmt::Display for MetaError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(f, &self.node().map(|node| node.to_string()).unwrap_or_default())
     }
 }
 

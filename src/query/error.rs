@@ -20,8 +20,12 @@ pub(crate) use bail;
 /// An error that fails a statement. Its `Display` output becomes the `error` field of the result.
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryError {
-    /// The statement is invalid or refers to something that does not exist. The text is InfluxDB's.
+    /// The statement is invalid. The text is InfluxDB's.
     Statement(String),
+    /// The statement names a database, retention policy, user or other object that this node does not know.
+    NotFound(String),
+    /// A metadata command failed for another reason.
+    Meta(MetaError),
     /// INTO has written all points but `dropped`. `reason` applies to one of those.
     PartialWrite { reason: String, dropped: u64 },
     /// INTO refuses to copy a measurement, because it would read a field in only one of its types.
@@ -53,14 +57,13 @@ impl QueryError {
         Self::Statement(truncate_for_error(text.into()))
     }
 
+    pub fn not_found(text: impl Into<String>) -> Self {
+        Self::NotFound(truncate_for_error(text.into()))
+    }
+
     /// Returns the error for a statement that needs a database when none was specified.
     pub fn database_required() -> Self {
         Self::statement("database name required")
-    }
-
-    /// Returns whether the error reports a database, retention policy or user that is unknown to this node.
-    pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Statement(text) if text.contains(" not found"))
     }
 }
 
@@ -75,7 +78,8 @@ pub(crate) fn collision(time: i64) -> String {
 impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Statement(text) | Self::MixedTypes(text) => f.write_str(text),
+            Self::Statement(text) | Self::NotFound(text) | Self::MixedTypes(text) => f.write_str(text),
+            Self::Meta(error) => f.write_str(&truncate_for_error(error.to_string())),
             Self::PartialWrite { reason, dropped } => write!(f, "partial write: {reason} dropped={dropped}"),
             Self::TooManySeries { requested, max } => {
                 write!(f, "max-select-series limit exceeded: ({requested}/{max})")
@@ -106,7 +110,15 @@ impl std::error::Error for QueryError {}
 
 impl From<MetaError> for QueryError {
     fn from(error: MetaError) -> Self {
-        Self::statement(error.to_string())
+        match error {
+            MetaError::DatabaseNotFound(_)
+            | MetaError::RetentionPolicyNotFound(_)
+            | MetaError::UserNotFound
+            | MetaError::SubscriptionNotFound
+            | MetaError::NodeNotFound
+            | MetaError::LossNotFound(_) => Self::not_found(error.to_string()),
+            error => Self::Meta(error),
+        }
     }
 }
 
@@ -121,5 +133,28 @@ impl From<EngineError> for QueryError {
             EngineError::Full { .. } => Self::Overloaded,
             other => Self::Engine(other),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_errors_keep_their_kind_and_text() {
+        let check = |error: MetaError, is_not_found: bool| {
+            let converted = QueryError::from(error.clone());
+            assert_eq!(matches!(converted, QueryError::NotFound(_)), is_not_found, "{error}");
+            assert_eq!(converted.to_string(), truncate_for_error(error.to_string()));
+        };
+        check(MetaError::DatabaseNotFound("d".repeat(2_000)), true);
+        check(MetaError::RetentionPolicyNotFound("r".into()), true);
+        check(MetaError::UserNotFound, true);
+        check(MetaError::SubscriptionNotFound, true);
+        check(MetaError::NodeNotFound, true);
+        check(MetaError::LossNotFound(1), true);
+        check(MetaError::DatabaseExists("d".repeat(2_000)), false);
+        check(MetaError::DatabaseExists("was not found".into()), false);
+        check(MetaError::Unavailable("no leader".into()), false);
     }
 }

@@ -77,13 +77,13 @@ impl DataSource for FakeSource {
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let meta = self.meta.borrow();
         let Some(info) = meta.database(database) else {
-            return Err(QueryError::statement(format!("database not found: {database}")));
+            return Err(QueryError::not_found(format!("database not found: {database}")));
         };
         match info.retention_policy(retention_policy) {
             Some(policy) => {
                 Ok(PolicyName { database: database.into(), retention_policy: policy.name.clone() })
             }
-            None => Err(QueryError::statement(format!("retention policy not found: {retention_policy}"))),
+            None => Err(QueryError::not_found(format!("retention policy not found: {retention_policy}"))),
         }
     }
 

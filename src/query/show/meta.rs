@@ -9,7 +9,7 @@ use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
-use crate::error::{Result, bail};
+use crate::error::{QueryError, Result};
 use crate::result::{Cell, ResultSink, Series};
 
 /// A running query as SHOW QUERIES lists it.
@@ -57,7 +57,7 @@ pub async fn databases(meta: &ClusterMeta, user: Option<&UserInfo>, sink: &mut d
 
 pub async fn retention_policies(meta: &ClusterMeta, database: &str, sink: &mut dyn ResultSink) -> Result<()> {
     let Some(database) = meta.database(database) else {
-        bail!("database not found: {database}");
+        return Err(QueryError::not_found(format!("database not found: {database}")));
     };
     // InfluxDB 1.12 always has these columns. Clients of earlier versions may rely on their absence.
     let has_limits = database.retention_policies.iter().any(|policy| policy.write_limits.is_set());
@@ -88,7 +88,7 @@ pub async fn users(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> 
 
 pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut dyn ResultSink) -> Result<()> {
     let Some(user) = meta.user(user) else {
-        bail!("user not found");
+        return Err(QueryError::not_found("user not found"));
     };
     let mut privileges: Vec<_> = user.privileges.iter().collect();
     privileges.sort();

@@ -158,18 +158,18 @@ impl DataSource for MemorySource {
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let Some((default, policies)) = self.databases.get(database) else {
-            return Err(QueryError::statement(format!("database not found: {database}")));
+            return Err(QueryError::not_found(format!("database not found: {database}")));
         };
         let name = if retention_policy.is_empty() { default } else { retention_policy };
         if !policies.iter().any(|existing| existing == name) {
-            return Err(QueryError::statement(format!("retention policy not found: {name}")));
+            return Err(QueryError::not_found(format!("retention policy not found: {name}")));
         }
         Ok(PolicyName { database: database.to_string(), retention_policy: name.to_string() })
     }
 
     fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
         let Some((_, policies)) = self.databases.get(database) else {
-            return Err(QueryError::statement(format!("database not found: {database}")));
+            return Err(QueryError::not_found(format!("database not found: {database}")));
         };
         Ok(policies
             .iter()

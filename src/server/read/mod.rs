@@ -375,14 +375,14 @@ fn find_policy<'a>(
     name: &str,
 ) -> Result<&'a Arc<RetentionPolicyInfo>> {
     let Some(info) = meta.database(database) else {
-        return Err(QueryError::statement(format!("database not found: {database}")));
+        return Err(QueryError::not_found(format!("database not found: {database}")));
     };
     if name.is_empty() && info.default_retention_policy.is_empty() {
         return Err(QueryError::statement(format!("default retention policy not set for: {database}")));
     }
     info.retention_policy(name).ok_or_else(|| {
         let name = if name.is_empty() { &info.default_retention_policy } else { name };
-        QueryError::statement(format!("retention policy not found: {name}"))
+        QueryError::not_found(format!("retention policy not found: {name}"))
     })
 }
 
@@ -414,7 +414,7 @@ impl DataSource for FanOut {
     fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
         let meta = self.names();
         let Some(info) = meta.database(database) else {
-            return Err(QueryError::statement(format!("database not found: {database}")));
+            return Err(QueryError::not_found(format!("database not found: {database}")));
         };
         let to_policy_name = |policy: &Arc<RetentionPolicyInfo>| PolicyName {
             database: database.to_owned(),

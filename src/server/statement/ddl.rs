@@ -41,7 +41,10 @@ pub(crate) async fn propose(environment: &impl Environment, command: Command) ->
 }
 
 fn explain(environment: &impl Environment, error: &MetaError) -> QueryError {
-    QueryError::statement(error.with_node_name(&environment.meta()))
+    match error.node() {
+        Some(_) => QueryError::statement(error.with_node_name(&environment.meta())),
+        None => error.clone().into(),
+    }
 }
 
 /// Proposes a drop, then removes any shards that it dropped.

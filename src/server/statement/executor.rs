@@ -497,7 +497,7 @@ impl Executor {
         let index_before = self.0.cores.view().current().index;
         match self.run(statement, user, kept, context, source, sink).await {
             // A change has caught up already, and a second run could give its names another meaning.
-            Err(error) if error.is_not_found() && !proposes_command(statement.original()) => {
+            Err(error @ QueryError::NotFound(_)) if !proposes_command(statement.original()) => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
                     true => self.run(statement, user, kept, context, source, sink).await,

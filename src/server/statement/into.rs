@@ -93,6 +93,9 @@ impl PointWriter for IntoWriter<'_> {
         let written = self.writer.write_points(&request, &points).await;
         written.map(drop).map_err(|error| match error {
             WriteError::Partial { reason, dropped, .. } => QueryError::PartialWrite { reason, dropped },
+            WriteError::DatabaseNotFound(_) | WriteError::RetentionPolicyNotFound(_) => {
+                QueryError::not_found(error.to_string())
+            }
             error => QueryError::statement(error.to_string()),
         })
     }

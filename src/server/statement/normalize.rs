@@ -36,7 +36,7 @@ pub(crate) fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> 
 fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<ContainerName> {
     let (database, policy) = database_and_policy(measurement, meta)?;
     if meta.retention_policy(database, policy).is_none() {
-        return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
+        return Err(QueryError::not_found(format!("retention policy not found: {database}.{policy}")));
     }
     let name = ContainerName { database: database.to_owned(), retention_policy: Some(policy.to_owned()) };
     measurement.retention_policy.clone_from(&name.retention_policy);
@@ -55,7 +55,7 @@ fn database_and_policy<'a>(
         return Err(QueryError::database_required());
     };
     let Some(info) = meta.database(database) else {
-        return Err(QueryError::statement(format!("database not found: {database}")));
+        return Err(QueryError::not_found(format!("database not found: {database}")));
     };
     match measurement.retention_policy.as_ref().unwrap_or(&info.default_retention_policy).as_str() {
         "" => Err(QueryError::statement(format!("default retention policy not set for: {database}"))),

@@ -187,10 +187,10 @@ impl<'a> Request<'a> {
 fn to_api_error(error: QueryError) -> ApiError {
     let text = error.to_string();
     match error {
-        _ if text.starts_with(&MetaError::Unavailable(String::new()).to_string()) => ApiError::overload(text),
-        _ if error.is_not_found() => ApiError::not_found(text),
-        _ if text == MetaError::RetentionPolicyExists.to_string() => ApiError::new(422, text),
-        QueryError::Statement(_) => ApiError::bad_request(text),
+        QueryError::Meta(MetaError::Unavailable(_)) => ApiError::overload(text),
+        QueryError::NotFound(_) => ApiError::not_found(text),
+        QueryError::Meta(MetaError::RetentionPolicyExists) => ApiError::new(422, text),
+        QueryError::Statement(_) | QueryError::Meta(_) => ApiError::bad_request(text),
         QueryError::Overloaded | QueryError::Timeout | QueryError::Shutdown => ApiError::overload(text),
         QueryError::Engine(error) => error.into(),
         _ => ApiError::internal(text),

@@ -292,19 +292,19 @@ impl Service {
 
 /// Returns whether a statement over fewer windows may succeed. It may fit a limit, or avoid a bad value.
 fn depends_on_windows(error: &QueryError) -> bool {
-    !error.is_not_found()
-        && matches!(
-            error,
-            QueryError::Statement(_)
-                | QueryError::PartialWrite { .. }
-                | QueryError::MixedTypes(_)
-                | QueryError::TooManySeries { .. }
-                | QueryError::TooManyBuckets { .. }
-                | QueryError::TooManyPoints { .. }
-                | QueryError::MemoryLimitExceeded { .. }
-                | QueryError::Timeout
-                | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
-        )
+    matches!(
+        error,
+        QueryError::Statement(_)
+            | QueryError::Meta(_)
+            | QueryError::PartialWrite { .. }
+            | QueryError::MixedTypes(_)
+            | QueryError::TooManySeries { .. }
+            | QueryError::TooManyBuckets { .. }
+            | QueryError::TooManyPoints { .. }
+            | QueryError::MemoryLimitExceeded { .. }
+            | QueryError::Timeout
+            | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
+    )
 }
 
 /// Extracts the number of written points from the result of a `SELECT INTO`.

@@ -132,7 +132,7 @@ impl Deletes {
         let meta = self.cores.view().current();
         let is_single_node = meta.nodes.len() < 2;
         if meta.database_by_id(target.database).is_none() {
-            return Err(QueryError::statement("database not found: it was dropped during the statement"));
+            return Err(QueryError::not_found("database not found: it was dropped during the statement"));
         }
         let pending_nodes =
             meta.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);

@@ -75,7 +75,7 @@ pub(crate) async fn drop_measurement(
 ) -> Result<()> {
     let meta = environment.meta();
     let Some(database) = meta.database(request.database) else {
-        return Err(QueryError::statement(format!("database not found: {}", request.database)));
+        return Err(QueryError::not_found(format!("database not found: {}", request.database)));
     };
     let target = DeleteTarget {
         database: database.id,
@@ -106,7 +106,7 @@ async fn delete_matching(
     let meta = environment.meta();
     let lagging = if reads_schema { environment.wait_for_writes().await } else { None };
     let Some(database) = meta.database(request.database) else {
-        return Err(QueryError::statement(format!("database not found: {}", request.database)));
+        return Err(QueryError::not_found(format!("database not found: {}", request.database)));
     };
     let condition = condition?;
     let policy = named_policy(sources, database)?;
