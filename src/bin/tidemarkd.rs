@@ -28,7 +28,8 @@ static ALLOCATOR: Counting<Malloc> = Counting(Malloc);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let result = tidemark_cli::server::parse(&arguments).and_then(|request| match request {
+    let request = tidemark_cli::server::parse(&arguments).map_err(|error| error.to_string());
+    let result = request.and_then(|request| match request {
         Request::Command { name, command } => execute(command).map_err(|error| format!("{name}: {error}")),
         Request::Help(text) => {
             out!("{text}");

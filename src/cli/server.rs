@@ -1,6 +1,7 @@
 //! The command line of `tidemarkd`. Names from earlier releases are aliases, which the help does not show.
 
 use std::convert::Infallible;
+use std::fmt;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand, ValueEnum};
@@ -380,8 +381,20 @@ pub enum Request {
     Help(String),
 }
 
-/// Parses the arguments that follow the program name. An error is a message for standard error.
-pub fn parse(arguments: &[String]) -> Result<Request, String> {
+/// An invalid command line, as a message for standard error.
+#[derive(Debug)]
+pub struct UsageError(String);
+
+impl fmt::Display for UsageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for UsageError {}
+
+/// Parses the arguments that follow the program name.
+pub fn parse(arguments: &[String]) -> Result<Request, UsageError> {
     let program = definition();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let overview = || Request::Help(Page::new("tidemarkd", &program).to_text());
@@ -397,10 +410,10 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
         ["help", "cluster"] | ["cluster", "-h" | "-help" | "--help"] => return Ok(overview()),
         ["cluster", ..] => {
             let names = program.get_subcommands().filter_map(|it| it.get_name().strip_prefix("cluster "));
-            return Err(format!(
+            return Err(UsageError(format!(
                 "cluster: the next word must be one of: {}",
                 Vec::from_iter(names).join(", ")
-            ));
+            )));
         }
         ["help", topic, ..] if !topic.starts_with('-') => (topic, &help_flag[..]),
         ["help" | "-h" | "-help" | "--help", ..] => return Ok(overview()),
@@ -409,7 +422,10 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
         _ => ("run", arguments),
     };
     let Some(subcommand) = program.find_subcommand(name) else {
-        return Err(format!("unknown command \"{}\"\nRun 'tidemarkd help' for usage", redact(name)));
+        return Err(UsageError(format!(
+            "unknown command \"{}\"\nRun 'tidemarkd help' for usage",
+            redact(name)
+        )));
     };
     let name = subcommand.get_name().to_owned();
     let message = match go_flags::parse(&program, Some(subcommand), arguments, &EXTRA_FALSE_VALUES) {
@@ -423,7 +439,7 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
         Err(Error::Flag(message)) => message,
         Err(Error::Arguments(arguments)) => format!("unexpected argument: {arguments}"),
     };
-    Err(format!("{name}: {message}\nRun 'tidemarkd help {name}' for usage"))
+    Err(UsageError(format!("{name}: {message}\nRun 'tidemarkd help {name}' for usage")))
 }
 
 #[cfg(test)]
@@ -431,7 +447,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Request, String> {
-        super::parse(&go_flags::split(line))
+        super::parse(&go_flags::split(line)).map_err(|error| error.0)
     }
 
     fn command(line: &str) -> Command {

@@ -54,7 +54,7 @@ impl EffectiveConfig {
         };
         let with_path = |message: String| ConfigError(format!("{}: {message}", path.display()));
         let bytes = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
-        let text = text::decode(&bytes).map_err(with_path)?;
+        let text = text::decode(&bytes).map_err(|error| with_path(error.0))?;
         Self::from_text(&text, environment).map_err(|error| with_path(error.0))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
+use super::ConfigError;
 use super::aliases::{self, OLD_SECTIONS};
 use super::layers::listener_template;
 use super::spellings::normalize;
@@ -118,12 +119,12 @@ impl EnvironmentLayer<'_> {
     /// Reads a variable. Returns `None` if it is unset, empty or invalid, and reports an invalid one.
     fn read(&mut self, name: &str, key: &str, default: &Value) -> Option<Value> {
         let text = (self.environment)(name).filter(|text| !text.is_empty())?;
-        parse_value(name, key, &text, default).map_err(|problem| self.errors.push(problem)).ok()
+        parse_value(name, key, &text, default).map_err(|error| self.errors.push(error.0)).ok()
     }
 }
 
 /// Parses a variable's value as the type of the key's default.
-fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
+fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, ConfigError> {
     let (kind, value) = match default {
         Value::Boolean(_) => ("bool", parse_bool(text).map(Value::Boolean)),
         Value::Integer(_) => ("int", parse_integer(text).map(Value::Integer)),
@@ -133,7 +134,9 @@ fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Val
         }
         _ => ("string", Some(Value::String(text.to_owned()))),
     };
-    value.ok_or_else(|| format!("failed to apply {name} to {key} using type {kind} and value '{text}'"))
+    value.ok_or_else(|| {
+        ConfigError(format!("failed to apply {name} to {key} using type {kind} and value '{text}'"))
+    })
 }
 
 /// Parses a signed decimal number, a hexadecimal number with `0x`, or a size such as `25m`.

@@ -346,7 +346,7 @@ fn common_encodings_and_line_endings_are_accepted() {
         assert_eq!((config.http.realm.as_str(), config.data.dir), ("x", PathBuf::from("d")));
     }
     assert_eq!(
-        text::decode(b"a = 1\nb = \"# \xe9\"\n").unwrap_err(),
+        text::decode(b"a = 1\nb = \"# \xe9\"\n").unwrap_err().0,
         "line 2: invalid UTF-8; save the file as UTF-8"
     );
     check_error("[http]\nrealm\u{a0}= \"x\"\n", "line 2, `realm\u{a0}= \"x\"`: found a non-breaking space");

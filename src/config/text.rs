@@ -6,7 +6,7 @@ use super::secrets::redact_line;
 use super::{ConfigError, Result};
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may contain invalid UTF-8.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
@@ -22,20 +22,20 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     Ok(text.trim_end_matches(['\u{1a}', '\0']).to_owned())
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String> {
     let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
     char::decode_utf16(units)
         .collect::<Result<String, _>>()
-        .map_err(|_| "the file is neither UTF-16 nor UTF-8: save it as UTF-8".to_owned())
+        .map_err(|_| ConfigError("the file is neither UTF-16 nor UTF-8: save it as UTF-8".to_owned()))
 }
 
-fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> Result<String> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(text.to_owned());
     }
     for (at, line) in bytes.split(|&byte| byte == b'\n').enumerate() {
         if std::str::from_utf8(&line[..comment_start(line)]).is_err() {
-            return Err(format!("line {}: invalid UTF-8; save the file as UTF-8", at + 1));
+            return Err(ConfigError(format!("line {}: invalid UTF-8; save the file as UTF-8", at + 1)));
         }
     }
     Ok(String::from_utf8_lossy(bytes).into_owned())

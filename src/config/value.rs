@@ -2,6 +2,8 @@
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
+use super::ConfigError;
+
 /// A size in bytes, written as a number with an optional suffix k, m or g (powers of 1024).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Size(pub u64);
@@ -20,7 +22,7 @@ impl Duration {
     }
 }
 
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, ConfigError> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let factor: u64 = match text[digits.len()..].to_ascii_lowercase().as_str() {
@@ -28,23 +30,24 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "k" => 1 << 10,
         "m" => 1 << 20,
         "g" => 1 << 30,
-        suffix => return Err(format!("unknown size suffix: {suffix} (expected k, m, or g)")),
+        suffix => return Err(ConfigError(format!("unknown size suffix: {suffix} (expected k, m, or g)"))),
     };
-    let number: u64 = digits.parse().map_err(|_| format!("invalid size: {text}"))?;
-    number.checked_mul(factor).ok_or_else(|| format!("size {text} is too large"))
+    let number: u64 = digits.parse().map_err(|_| ConfigError(format!("invalid size: {text}")))?;
+    number.checked_mul(factor).ok_or_else(|| ConfigError(format!("size {text} is too large")))
 }
 
 fn missing_unit_error(number: &str) -> String {
     format!("a duration needs a unit, did you mean \"{number}s\"?")
 }
 
-pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
-    let invalid_duration = || format!("invalid duration {text:?}, expected one like \"1h30m\" or \"10s\"");
+pub(crate) fn parse_duration(text: &str) -> Result<u64, ConfigError> {
+    let invalid_duration =
+        || ConfigError(format!("invalid duration {text:?}, expected one like \"1h30m\" or \"10s\""));
     if text.is_empty() || text == "0" {
         return Ok(0);
     }
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(missing_unit_error(text));
+        return Err(ConfigError(missing_unit_error(text)));
     }
     let mut rest = text.strip_prefix('+').filter(|rest| !rest.is_empty()).unwrap_or(text);
     let mut total = 0f64;

@@ -1,5 +1,7 @@
 //! Limits and measures the memory of a query's syntax tree and regexes.
 
+use super::ParseError;
+
 /// The memory that a query may use, and an upper bound on what it uses so far.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryBudget {
@@ -54,8 +56,8 @@ impl MemoryBudget {
     }
 
     /// Marks the budget as exceeded, and returns the error message.
-    pub(crate) fn exceed(&mut self) -> String {
+    pub(crate) fn exceed(&mut self) -> ParseError {
         self.tree_bytes = usize::MAX;
-        format!("query is too large: it needs more than {} bytes of memory", self.bytes_max)
+        ParseError::new(format!("query is too large: it needs more than {} bytes of memory", self.bytes_max))
     }
 }

@@ -1,5 +1,7 @@
 //! Parses and formats InfluxQL durations such as `1h30m`, `10s` and `4u`.
 
+use super::ParseError;
+
 pub const MICROSECOND: i64 = 1_000;
 pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
 pub const SECOND: i64 = 1_000 * MILLISECOND;
@@ -15,45 +17,51 @@ const MONTHS_MAX: i64 = 1_200;
 const INVALID: &str = "invalid duration";
 
 /// Parses a duration into nanoseconds. Error messages match InfluxDB's.
-pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<i64, ParseError> {
+    let invalid = || ParseError::new(INVALID);
     if text.ends_with("mo") {
-        return Err(format!(
+        return Err(ParseError::new(format!(
             "{INVALID}: months are supported only in GROUP BY time(), as one unit like 18mo"
-        ));
+        )));
     }
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text),
     };
     if text.chars().count() < 2 {
-        return Err(INVALID.into());
+        return Err(invalid());
     }
     let mut total = 0i64;
     while !rest.is_empty() {
-        let digits = rest.find(|char: char| !char.is_ascii_digit()).ok_or(INVALID)?;
-        let count: i64 = rest[..digits].parse().map_err(|_| INVALID)?;
+        let digits = rest.find(|char: char| !char.is_ascii_digit()).ok_or_else(invalid)?;
+        let count: i64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
-        let (unit, nanoseconds) = UNITS.iter().find(|(unit, _)| rest.starts_with(unit)).ok_or(INVALID)?;
+        let (unit, nanoseconds) =
+            UNITS.iter().find(|(unit, _)| rest.starts_with(unit)).ok_or_else(invalid)?;
         rest = &rest[unit.len()..];
-        total = count
-            .checked_mul(*nanoseconds)
-            .and_then(|part| total.checked_add(part))
-            .ok_or_else(|| format!("overflowed duration {count}{unit}: choose a smaller duration or INF"))?;
+        total =
+            count.checked_mul(*nanoseconds).and_then(|part| total.checked_add(part)).ok_or_else(|| {
+                ParseError::new(format!(
+                    "overflowed duration {count}{unit}: choose a smaller duration or INF"
+                ))
+            })?;
     }
     Ok(if negative { -total } else { total })
 }
 
 /// Parses a calendar length such as `3mo` or `1y` into months. Returns `None` if it has another unit.
 /// Grafana's `1M` is an error, because it differs from a minute only in case.
-pub(crate) fn parse_months(text: &str) -> Option<Result<i64, String>> {
+pub(crate) fn parse_months(text: &str) -> Option<Result<i64, ParseError>> {
     if let Some(count) = text.strip_suffix('M').and_then(|count| count.parse::<i64>().ok()) {
-        return Some(Err(format!("{INVALID}: write {count}mo for months or {count}m for minutes")));
+        return Some(Err(ParseError::new(format!(
+            "{INVALID}: write {count}mo for months or {count}m for minutes"
+        ))));
     }
     let (count, unit) = text.strip_suffix("mo").zip(Some(1)).or(text.strip_suffix('y').zip(Some(12)))?;
     let months = count.parse::<i64>().ok()?.saturating_mul(unit);
     Some(match (-MONTHS_MAX..=MONTHS_MAX).contains(&months) {
         true => Ok(months),
-        false => Err(format!("calendar length {text} is longer than {}y", MONTHS_MAX / 12)),
+        false => Err(ParseError::new(format!("calendar length {text} is longer than {}y", MONTHS_MAX / 12))),
     })
 }
 
@@ -140,10 +148,10 @@ mod tests {
             assert_eq!(parse_duration(text), Ok(expected), "{text}");
         }
         for text in ["", "1", "s", "1x", "1y", "h1", "1h2", "99999999999999999999s"] {
-            assert_eq!(parse_duration(text), Err(INVALID.to_string()), "{text}");
+            assert_eq!(parse_duration(text), Err(ParseError::new(INVALID)), "{text}");
         }
         let overflow = "overflowed duration 15251w: choose a smaller duration or INF";
-        assert_eq!(parse_duration("15251w"), Err(overflow.to_string()));
+        assert_eq!(parse_duration("15251w"), Err(ParseError::new(overflow)));
     }
 
     #[test]

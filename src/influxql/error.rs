@@ -8,6 +8,7 @@ use super::token::{Lexeme, Position, Token};
 const TEXT_BYTES_MAX: usize = 1_000;
 
 const FOUND: &str = "found ";
+const EXPECTED: &str = ", expected";
 
 /// Truncates text that is too long for an error message, and appends an ellipsis.
 pub fn truncate_for_error(mut text: String) -> String {
@@ -33,7 +34,7 @@ impl ParseError {
     pub(super) fn expected(found: &Lexeme, expected: &[&str]) -> Self {
         let text = found.display_text();
         let text = truncate_for_error(if text.contains("://") { redact_url(text) } else { text.to_owned() });
-        let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
+        let message = format!("{FOUND}{text}{EXPECTED} {}", expected.join(", "));
         let is_harmless = found.token == Token::End || !found.token.name().starts_with(char::is_alphabetic);
         let quoted_token = (!is_harmless).then_some((found.position, text.len()));
         Self { quoted_token, ..Self::at(found.position, &message) }
@@ -43,7 +44,8 @@ impl ParseError {
     pub(super) fn without_secrets(mut self, is_secret: impl Fn(Position) -> bool) -> Self {
         if let Some((_, length)) = self.quoted_token.take().filter(|(position, _)| is_secret(*position)) {
             // A long message may have been truncated inside the quotation.
-            let rest = self.message.get(FOUND.len() + length..).filter(|rest| rest.starts_with(", expected"));
+            let end = FOUND.len() + length;
+            let rest = self.message.get(end..).filter(|_| end + EXPECTED.len() <= TEXT_BYTES_MAX);
             self.message = format!("{FOUND}{REDACTED}{}", rest.unwrap_or_default());
         }
         self
@@ -60,6 +62,11 @@ impl ParseError {
 
     pub(super) fn new(message: impl Into<String>) -> Self {
         Self { message: truncate_for_error(message.into()), quoted_token: None, valid_bytes: 0 }
+    }
+
+    /// Like [`new`](Self::new), but keeps all of the message.
+    pub(super) fn untruncated(message: String) -> Self {
+        Self { message, quoted_token: None, valid_bytes: 0 }
     }
 
     /// Returns whether the message quotes the token at `position`.

@@ -14,7 +14,9 @@ use std::collections::HashSet;
 
 use regex_automata::meta;
 use regex_automata::util::syntax;
+use regex_syntax::ast::ErrorKind;
 
+use super::ParseError;
 use super::ast::Regex;
 use super::budget::MemoryBudget;
 
@@ -57,12 +59,12 @@ impl Regex {
         translate(&self.pattern)
     }
 
-    pub fn compile(&self) -> Result<Pattern, String> {
+    pub fn compile(&self) -> Result<Pattern, ParseError> {
         compile(&self.pattern)
     }
 
     /// Like [`compile`](Self::compile), but stays within `budget` and charges it for the result.
-    pub fn compile_within(&self, budget: &mut MemoryBudget) -> Result<Pattern, String> {
+    pub fn compile_within(&self, budget: &mut MemoryBudget) -> Result<Pattern, ParseError> {
         compile_within(&self.pattern, budget)
     }
 
@@ -74,11 +76,11 @@ impl Regex {
 }
 
 /// Compiles an InfluxQL pattern. Error messages match Go's.
-pub(crate) fn compile(pattern: &str) -> Result<Pattern, String> {
+pub(crate) fn compile(pattern: &str) -> Result<Pattern, ParseError> {
     compile_within(pattern, &mut { MemoryBudget::UNLIMITED })
 }
 
-pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result<Pattern, String> {
+pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result<Pattern, ParseError> {
     let alternatives = 1 + pattern.bytes().filter(|byte| *byte == b'|').count();
     let literal_bytes = LITERAL_BYTES * alternatives + pattern.len();
     if 2 * literal_bytes + 16 * pattern.len() > budget.free() {
@@ -113,7 +115,9 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
             Ok(Pattern::Regex(regex))
         }
         Err(error) if error.size_limit().is_some() && affordable < bytes_max => Err(budget.exceed()),
-        Err(error) => Err(format!("error parsing regexp: {}", error_message(pattern, &error))),
+        Err(error) => {
+            Err(ParseError::untruncated(format!("error parsing regexp: {}", error_message(pattern, &error))))
+        }
     }
 }
 
@@ -246,28 +250,24 @@ fn is_repetition(text: &str) -> bool {
 
 /// Returns Go's message for common syntax errors, and the `regex` crate's message otherwise.
 fn error_message(pattern: &str, error: &meta::BuildError) -> String {
-    let Some(text) = error.syntax_error().map(ToString::to_string) else {
-        return format!("expression too large: `{pattern}`");
+    let kind = match error.syntax_error() {
+        Some(regex_syntax::Error::Parse(error)) => error.kind(),
+        Some(regex_syntax::Error::Translate(error)) => return format!("{}: `{pattern}`", error.kind()),
+        _ => return format!("expression too large: `{pattern}`"),
     };
-    // The cause is the last line: `error: unclosed group`.
-    let cause = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
-    if cause.starts_with("unclosed character class") {
-        let start = pattern.rfind('[').unwrap_or(0);
-        return format!("missing closing ]: `{}`", &pattern[start..]);
-    }
-    let go_message = match cause {
-        "unclosed group" => "missing closing )",
-        "unopened group" => "unexpected )",
-        "repetition operator missing expression" => "missing argument to repetition operator",
-        "unrecognized escape sequence" | "backreferences are not supported" => "invalid escape sequence",
-        "incomplete escape sequence, reached end of pattern prematurely" => {
-            "trailing backslash at end of expression"
+    let go_message = match kind {
+        ErrorKind::ClassUnclosed => {
+            let start = pattern.rfind('[').unwrap_or(0);
+            return format!("missing closing ]: `{}`", &pattern[start..]);
         }
-        "invalid character class range, the start must be <= the end" => "invalid character class range",
-        "look-around, including look-ahead and look-behind, is not supported" => {
-            "invalid or unsupported Perl syntax"
-        }
-        other => other,
+        ErrorKind::GroupUnclosed => "missing closing )",
+        ErrorKind::GroupUnopened => "unexpected )",
+        ErrorKind::RepetitionMissing => "missing argument to repetition operator",
+        ErrorKind::EscapeUnrecognized | ErrorKind::UnsupportedBackreference => "invalid escape sequence",
+        ErrorKind::EscapeUnexpectedEof => "trailing backslash at end of expression",
+        ErrorKind::ClassRangeInvalid => "invalid character class range",
+        ErrorKind::UnsupportedLookAround => "invalid or unsupported Perl syntax",
+        other => return format!("{other}: `{pattern}`"),
     };
     format!("{go_message}: `{pattern}`")
 }
@@ -349,13 +349,13 @@ mod tests {
         ];
         for (pattern, expected) in cases {
             let error = compile(pattern).expect_err(pattern);
-            assert_eq!(error, format!("error parsing regexp: {expected}"));
+            assert_eq!(error.message(), format!("error parsing regexp: {expected}"));
         }
     }
 
     #[test]
     fn oversized_pattern_is_rejected() {
         let error = compile("((a{1000}){1000}){1000}").expect_err("an oversized pattern compiled");
-        assert!(error.contains("too large"), "{error}");
+        assert!(error.message().contains("too large"), "{error}");
     }
 }

@@ -42,6 +42,8 @@ pub struct Parser {
     /// The zero-based number of the current line.
     line: u32,
     errors: String,
+    /// Where the reason of the last error starts in `errors`.
+    reason_start: usize,
     lines_failed: u64,
     lines_fast: u64,
     scratch: Scratch,
@@ -65,6 +67,7 @@ impl Parser {
             is_utf16: false,
             line: 0,
             errors: String::new(),
+            reason_start: 0,
             lines_failed: 0,
             lines_fast: 0,
             scratch,
@@ -214,9 +217,11 @@ impl Parser {
         (errors, self.scratch)
     }
 
-    /// Takes the error text collected so far, for a caller that examines one line at a time.
-    pub fn take_errors(&mut self) -> String {
-        std::mem::take(&mut self.errors)
+    /// Returns the reason of the last error and clears the error text, for a caller that examines one line at
+    /// a time.
+    pub fn take_reason(&mut self) -> Option<String> {
+        let mut errors = std::mem::take(&mut self.errors);
+        (!errors.is_empty()).then(|| errors.split_off(self.reason_start))
     }
 
     fn record_error(&mut self, text: &[u8], reason: &str) {
@@ -230,6 +235,7 @@ impl Parser {
         self.errors.push_str("unable to parse '");
         self.errors.push_str(&quoted(text));
         self.errors.push_str("': ");
+        self.reason_start = self.errors.len();
         self.errors.push_str(reason);
         if memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n')) {
             self.errors.push_str(" (a carriage return does not end a line; use LF or CRLF line endings)");

@@ -4,7 +4,7 @@ use std::fmt;
 
 use tidemark_engine::Error as EngineError;
 use tidemark_influxql::display::rfc3339;
-use tidemark_influxql::truncate_for_error;
+use tidemark_influxql::{ParseError, truncate_for_error};
 use tidemark_meta::MetaError;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
@@ -107,6 +107,12 @@ impl fmt::Display for QueryError {
 }
 
 impl std::error::Error for QueryError {}
+
+impl From<ParseError> for QueryError {
+    fn from(error: ParseError) -> Self {
+        Self::statement(error.message())
+    }
+}
 
 impl From<MetaError> for QueryError {
     fn from(error: MetaError) -> Self {

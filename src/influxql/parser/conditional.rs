@@ -35,7 +35,7 @@ impl Parser<'_> {
         self.count_nodes(cost.nodes)?;
         self.budget.charge(cost.nodes * TOKEN_BYTES);
         for regex in &cost.regexes {
-            regex.compile_within(&mut self.budget).map_err(ParseError::new)?;
+            regex.compile_within(&mut self.budget).map_err(|error| ParseError::new(error.message()))?;
         }
         Ok(())
     }

@@ -92,8 +92,8 @@ impl Parser<'_> {
             Token::True => Expr::Boolean(true),
             Token::False => Expr::Boolean(false),
             Token::Duration => match parse_months(&lexeme.text) {
-                Some(months) => Expr::Months(months.map_err(ParseError::new)?),
-                None => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
+                Some(months) => Expr::Months(months?),
+                None => Expr::Duration(parse_duration(&lexeme.text)?),
             },
             Token::Multiply => Expr::Wildcard(match self.parse_field_or_tag_cast()? {
                 None => WildcardKind::All,

@@ -36,7 +36,7 @@ pub fn parse_query_within(text: &str, parameters: &Parameters, budget: &mut Memo
     let parsed = parser.parse_query();
     *budget = parser.budget;
     if budget.is_exceeded() {
-        return Err(ParseError::new(budget.exceed()));
+        return Err(budget.exceed());
     }
     parsed.map_err(|mut error| {
         error.valid_bytes = parser.offset_of(&error);
@@ -352,7 +352,7 @@ impl<'a> Parser<'a> {
 
     fn parse_finite_duration(&mut self) -> Result<i64> {
         let lexeme = self.next_of(Token::Duration, "duration")?;
-        parse_duration(&lexeme.text).map_err(|message| ParseError::at(lexeme.position, &message))
+        parse_duration(&lexeme.text).map_err(|error| ParseError::at(lexeme.position, error.message()))
     }
 
     /// Parses a regex if one comes next.
@@ -383,7 +383,7 @@ impl<'a> Parser<'a> {
     fn compile_regex(&mut self, pattern: String, position: Position) -> Result<Regex> {
         self.count_nodes(REGEX_NODES)?;
         super::regex::compile_within(&pattern, &mut self.budget)
-            .map_err(|message| ParseError::at(position, &message))?;
+            .map_err(|error| ParseError::at(position, error.message()))?;
         Ok(Regex { pattern })
     }
 

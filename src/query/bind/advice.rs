@@ -18,26 +18,35 @@ const MESSAGES_MAX: usize = 5;
 /// Comparing two names takes quadratic time.
 const SIMILAR_NAME_BYTES_MAX: usize = 100;
 
+pub(super) struct Advice {
+    pub message: String,
+    /// The name that the message reports as unknown.
+    unknown_name: Option<String>,
+}
+
 impl Scope<'_> {
     pub(super) fn wants_advice(&self) -> bool {
         self.binder.advice.as_ref().is_some_and(|advice| advice.borrow().len() < MESSAGES_MAX)
     }
 
     pub(super) fn advise(&self, message: String) {
+        self.advise_on_unknown(None, message);
+    }
+
+    pub(super) fn advise_on_unknown(&self, name: Option<&str>, message: String) {
         let Some(advice) = self.binder.advice.as_ref().filter(|_| self.wants_advice()) else { return };
         let (mut advice, message) = (advice.borrow_mut(), truncate_for_error(message));
-        if !advice.contains(&message) {
-            advice.push(message);
+        if advice.iter().all(|known| known.message != message) {
+            advice.push(Advice { message, unknown_name: name.map(str::to_owned) });
         }
     }
 
     /// Removes the message that a name is unknown, in favor of a better explanation.
     pub(super) fn retract_advice_on(&self, name: &str) {
-        let prefix = format!("{name} is not ");
         self.binder
             .advice
             .iter()
-            .for_each(|it| it.borrow_mut().retain(|message| !message.starts_with(&prefix)));
+            .for_each(|it| it.borrow_mut().retain(|advice| advice.unknown_name.as_deref() != Some(name)));
     }
 
     pub(super) async fn advise_on_name(&mut self, reference: Reference<'_>, bound: &Typed) {
@@ -48,7 +57,8 @@ impl Scope<'_> {
             kind.is_convertible(read) || (role == Role::Where && kind.is_field() && read.is_field())
         };
         match role {
-            _ if written.is_time() && stored.is_empty() => self.advise(
+            _ if written.is_time() && stored.is_empty() => self.advise_on_unknown(
+                Some("time"),
                 "time is not a field, so math and functions on it give no values; use date_part() or \
                  elapsed()"
                     .into(),
@@ -91,7 +101,10 @@ impl Scope<'_> {
             true => "a column or GROUP BY tag of the subquery",
             false => "a tag or field",
         };
-        self.advise(format!("{name} is not {problem}{}", self.suggestion(name, known).await?));
+        self.advise_on_unknown(
+            Some(name),
+            format!("{name} is not {problem}{}", self.suggestion(name, known).await?),
+        );
         Ok(())
     }
 

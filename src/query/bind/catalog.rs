@@ -10,7 +10,7 @@ use tidemark_model::TimeRange;
 
 use super::tree::StoredMeasurement;
 use crate::context::QueryContext;
-use crate::error::{QueryError, Result, bail};
+use crate::error::{Result, bail};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
 use crate::source::{DataSource, PolicyName, resolve_policy};
 use crate::tag_filter::regex_filter;
@@ -80,7 +80,7 @@ impl Catalog<'_> {
         match name {
             MeasurementName::Name(name) => request.measurements = Some(vec![name.clone().into_bytes()]),
             MeasurementName::Regex(regex) => {
-                pattern = Some(regex.compile().map_err(QueryError::statement)?);
+                pattern = Some(regex.compile()?);
                 // With this filter, the cores open only matching measurements.
                 request.series = Some(regex_filter(regex, b"_name".to_vec(), false));
             }

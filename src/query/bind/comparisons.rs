@@ -162,7 +162,8 @@ impl Scope<'_> {
             false => format!("a string needs single quotes, as in {}", quote_string(&first.name)),
         };
         names.iter().for_each(|var| self.retract_advice_on(&var.name));
-        self.report(format!("{} is not a tag or field; {fix}", first.name), is_error);
+        let message = format!("{} is not a tag or field; {fix}", first.name);
+        if is_error { self.reject(message) } else { self.advise_on_unknown(Some(&first.name), message) }
     }
 
     /// Checks for a HAVING that keeps only groups without points, which normally have no row.

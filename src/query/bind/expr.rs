@@ -170,7 +170,7 @@ impl Scope<'_> {
             args.push(self.bind_expr(argument, at).await?);
         }
         if function == Function::Case {
-            let kind = type_of_case(written, &args).map_err(|message| self.reject(message));
+            let kind = type_of_case(written, &args).map_err(|error| self.reject_with(error));
             return Ok(Typed { kind: kind.unwrap_or(Type::Unknown), ..Typed::call(function, args) });
         }
         Ok(Typed::call(function, args))
@@ -265,7 +265,7 @@ fn only_with_fields(mut argument: Typed) -> Result<Typed> {
 }
 
 /// Returns the result type of an arithmetic operator, or InfluxDB's description of the problem.
-fn arithmetic_type(op: BinaryOp, left: &Typed, right: &Typed, is_compared: bool) -> Result<Type, String> {
+fn arithmetic_type(op: BinaryOp, left: &Typed, right: &Typed, is_compared: bool) -> Result<Type> {
     let (is_bitwise, symbol) =
         (matches!(op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor), op.symbol());
     let literal =
@@ -274,17 +274,17 @@ fn arithmetic_type(op: BinaryOp, left: &Typed, right: &Typed, is_compared: bool)
         (Type::Unsigned, Type::Integer) => match literal.map(|it| it.kind) {
             kind if is_compared || kind == Some(Type::Integer) => Ok(Type::Unsigned),
             // An unsigned literal is too large for a signed integer.
-            Some(_) => Err(format!("cannot use {symbol} with an integer and unsigned literal")),
-            None => Err(format!(
-                "cannot use {symbol} between an integer and unsigned, an explicit cast is required"
-            )),
+            Some(_) => bail!("cannot use {symbol} with an integer and unsigned literal"),
+            None => {
+                bail!("cannot use {symbol} between an integer and unsigned, an explicit cast is required")
+            }
         },
         (Type::Unknown, kind) => Ok(kind),
         (low, high @ (Type::Integer | Type::Unsigned | Type::Boolean)) if is_bitwise && low == high => {
             Ok(high)
         }
         (low, high) if !is_bitwise && low.is_number() => Ok(high),
-        _ => Err(format!("incompatible types: {} and {}", left.kind.name(), right.kind.name())),
+        _ => bail!("incompatible types: {} and {}", left.kind.name(), right.kind.name()),
     }
 }
 
@@ -301,13 +301,13 @@ fn with_types(expr: &Expr, bound: &Typed) -> Expr {
     expr
 }
 
-fn type_of_case(written: &[Expr], args: &[Typed]) -> Result<Type, String> {
+fn type_of_case(written: &[Expr], args: &[Typed]) -> Result<Type> {
     let mut values = Vec::new();
     for (at, (written, bound)) in written.iter().zip(args).enumerate() {
         if at % 2 == 1 || at + 1 == args.len() {
             values.push((written, bound));
         } else if !matches!(bound.kind, Type::Boolean | Type::Unknown) {
-            return Err(format!("invalid condition expression: {written}"));
+            bail!("invalid condition expression: {written}");
         }
     }
     common_type(Function::Case, values.into_iter())
@@ -317,7 +317,7 @@ fn type_of_case(written: &[Expr], args: &[Typed]) -> Result<Type, String> {
 pub(super) fn common_type<'a>(
     function: Function,
     values: impl Iterator<Item = (&'a Expr, &'a Typed)>,
-) -> Result<Type, String> {
+) -> Result<Type> {
     let (name, mut types, mut signed) = (function.name(), Vec::new(), None);
     for (written, bound) in values {
         let kind = exact_type(bound);
@@ -328,11 +328,11 @@ pub(super) fn common_type<'a>(
     }
     let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
     match (signed, types.into_iter().map(Type::from).find(|kind| !kind.is_convertible(result))) {
-        (Some(value), _) if result == Type::Unsigned => Err(format!(
+        (Some(value), _) if result == Type::Unsigned => bail!(
             "type error: {name} has an unsigned value, but {value} may be negative; multiply one by 1.0"
-        )),
+        ),
         (_, Some(other)) => {
-            Err(format!("type error: {name} has values of the types {} and {}", result.name(), other.name()))
+            bail!("type error: {name} has values of the types {} and {}", result.name(), other.name())
         }
         _ => Ok(result),
     }

@@ -41,7 +41,7 @@ impl Scope<'_> {
                 if function == Function::IsNull {
                     return Ok(Typed::call(function, bound));
                 }
-                let kind = common_type(function, args.iter().zip(&bound)).map_err(|it| self.reject(it));
+                let kind = common_type(function, args.iter().zip(&bound)).map_err(|it| self.reject_with(it));
                 Ok(Typed { kind: kind.unwrap_or(Type::Unknown), ..Typed::call(function, bound) })
             }
         }

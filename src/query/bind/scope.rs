@@ -10,6 +10,7 @@ use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{Measurement, MeasurementName};
 use tidemark_model::TimeRange;
 
+use super::advice::Advice;
 use super::catalog::Catalog;
 use super::comparisons::Mismatch;
 use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
@@ -33,7 +34,7 @@ pub(super) struct Binder<'a> {
     /// The first type error in an extension.
     pub error: OnceCell<QueryError>,
     /// `None` unless the client asked for advice.
-    pub advice: Option<RefCell<Vec<String>>>,
+    pub advice: Option<RefCell<Vec<Advice>>>,
 }
 
 pub(super) struct Scope<'a> {
@@ -310,6 +311,10 @@ impl<'a> Scope<'a> {
 
     /// Records a type error in an extension, which fails the statement.
     pub(super) fn reject(&self, message: String) {
-        self.binder.error.get_or_init(|| QueryError::statement(message));
+        self.reject_with(QueryError::statement(message));
+    }
+
+    pub(super) fn reject_with(&self, error: QueryError) {
+        self.binder.error.get_or_init(|| error);
     }
 }

@@ -43,6 +43,7 @@ pub(crate) async fn bind(
     };
     let (select, _) = bind_level(&binder, select, None).await?;
     let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
+    let advice = advice.into_iter().map(|advice| advice.message).collect();
     Ok(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory })
 }
 

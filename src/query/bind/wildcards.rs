@@ -10,7 +10,7 @@ use super::scope::{Scope, Source, contains};
 use super::types::Type;
 use crate::compile::columns::field_name;
 use crate::compile::walk::{innermost_argument, wildcards_in};
-use crate::error::{QueryError, Result, bail};
+use crate::error::{Result, bail};
 
 impl<'a> Scope<'a> {
     /// Completes the GROUP BY tags, and returns the select list.
@@ -153,7 +153,7 @@ impl<'a> Scope<'a> {
 fn name_filter(expr: &Expr) -> Result<Option<impl Fn(&str) -> bool>> {
     let pattern = match expr {
         Expr::Wildcard(_) => None,
-        Expr::Regex(regex) => Some(regex.compile().map_err(QueryError::statement)?),
+        Expr::Regex(regex) => Some(regex.compile()?),
         _ => return Ok(None),
     };
     Ok(Some(move |name: &str| pattern.as_ref().is_none_or(|it| it.is_match(name.as_bytes()))))

@@ -179,7 +179,7 @@ fn dimensions(dimensions: &[Dimension], all_tags: &BTreeSet<&[u8]>) -> Result<Ve
             }
             Expr::Wildcard(_) => tags.extend(all_tags.iter().map(|tag| tag.to_vec())),
             Expr::Regex(regex) => {
-                let regex = regex.compile().map_err(QueryError::statement)?;
+                let regex = regex.compile()?;
                 tags.extend(all_tags.iter().filter(|tag| regex.is_match(tag)).map(|tag| tag.to_vec()));
             }
             _ => bail!("only time and tag dimensions allowed"),

@@ -314,7 +314,7 @@ fn matching_measurements(
     let matches: &dyn Fn(&[u8]) -> bool = match &binary.right {
         Expr::String(expected) => &|value| value == expected.as_bytes(),
         Expr::Regex(pattern) => {
-            regex = pattern.compile().map_err(QueryError::statement)?;
+            regex = pattern.compile()?;
             &|value| regex.is_match(value)
         }
         _ => bail!("right side of '{symbol}' must be a tag value string"),

@@ -77,9 +77,7 @@ impl MeasurementFilter {
     fn add(&mut self, measurement: &Measurement) -> Result<()> {
         match &measurement.name {
             MeasurementName::Name(name) if !name.is_empty() => self.exact.push(name.as_bytes().to_vec()),
-            MeasurementName::Regex(regex) => {
-                self.patterns.push(regex.compile().map_err(QueryError::statement)?)
-            }
+            MeasurementName::Regex(regex) => self.patterns.push(regex.compile()?),
             _ => bail!("invalid measurement"),
         }
         Ok(())

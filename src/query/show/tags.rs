@@ -11,7 +11,7 @@ use tidemark_model::{TimeRange, series_key};
 
 use super::schema::{self, Condition, MeasurementFilter};
 use super::{Page, ROW_NS, ShowContext, send_page};
-use crate::error::{QueryError, Result};
+use crate::error::Result;
 use crate::result::{Cell, ChunkSplit, ResultSink};
 use crate::source::{DataSource, PolicyName};
 
@@ -126,7 +126,7 @@ fn key_matcher(key_match: &TagKeyMatch) -> Result<Box<dyn Fn(&[u8]) -> bool + '_
             Box::new(move |tag| keys.contains(tag))
         }
         TagKeyMatch::Matches(regex) | TagKeyMatch::NotMatches(regex) => {
-            let pattern = regex.compile().map_err(QueryError::statement)?;
+            let pattern = regex.compile()?;
             Box::new(move |tag| pattern.is_match(tag) == matches!(key_match, TagKeyMatch::Matches(_)))
         }
     })
@@ -174,7 +174,7 @@ fn extract_terms(expr: &Expr, on_value: bool) -> Option<Expr> {
 fn compile_patterns(expr: &Expr) -> Result<HashMap<Regex, Pattern>> {
     let mut regexes = Vec::new();
     expr.walk(&mut |expr| regexes.extend(if let Expr::Regex(regex) = expr { Some(regex) } else { None }));
-    let compile = |regex: &Regex| Ok((regex.clone(), regex.compile().map_err(QueryError::statement)?));
+    let compile = |regex: &Regex| Ok((regex.clone(), regex.compile()?));
     regexes.into_iter().map(compile).collect()
 }
 

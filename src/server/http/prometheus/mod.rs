@@ -272,7 +272,8 @@ enum NameMatcher {
 
 impl NameMatcher {
     fn new(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Self, String> {
-        let mut pattern = || anchored(&matcher.value).compile_within(budget);
+        let mut pattern =
+            || anchored(&matcher.value).compile_within(budget).map_err(|error| error.to_string());
         Ok(match kind {
             MatcherKind::Equal => Self::Text(matcher.value.clone(), true),
             MatcherKind::NotEqual => Self::Text(matcher.value.clone(), false),
@@ -346,7 +347,7 @@ fn condition(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudge
     let text = || Expr::String(matcher.value.clone());
     let mut regex = || {
         let regex = anchored(&matcher.value);
-        regex.compile_within(budget).map(|_| Expr::Regex(regex))
+        regex.compile_within(budget).map(|_| Expr::Regex(regex)).map_err(|error| error.to_string())
     };
     Ok(match kind {
         MatcherKind::Equal => Expr::binary(BinaryOp::Equal, tag, text()),

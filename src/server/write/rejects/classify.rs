@@ -143,7 +143,7 @@ async fn check_lines(
         let mut validator = LineValidator::new(policy, now);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut validator, 1);
-        let error = parser.take_errors();
+        let error = parser.take_reason();
         if parser.allocated_bytes() > retained_bytes + CACHE_BYTES_MAX {
             parser.release_memory();
             retained_bytes = parser.allocated_bytes();
@@ -152,12 +152,12 @@ async fn check_lines(
         if is_truncated && end == body.len() {
             return;
         }
-        let rejection = match error.is_empty() {
-            true => validator.rejection_reason(types.as_mut()).await.map(|reason| (reason, Cause::Dropped)),
-            false => Some((error, Cause::Unparsable)),
+        let rejection = match error {
+            None => validator.rejection_reason(types.as_mut()).await.map(|reason| (reason, Cause::Dropped)),
+            Some(reason) => Some((reason, Cause::Unparsable)),
         };
-        if let Some((message, cause)) = rejection
-            && visit(describe_line(start, &body[start..end], &message), cause).is_break()
+        if let Some((reason, cause)) = rejection
+            && visit(describe_line(start, &body[start..end], reason), cause).is_break()
         {
             return;
         }
@@ -202,17 +202,12 @@ pub(crate) async fn find_rejected_points(
     rejected
 }
 
-/// Builds a rejected line. `message` is the reason, or has the form `unable to parse '<line>': <reason>`.
-fn describe_line(at: usize, line: &[u8], message: &str) -> RejectedLine {
+/// Builds a rejected line, without the whitespace around it.
+fn describe_line(at: usize, line: &[u8], reason: String) -> RejectedLine {
     let text = quoted(line);
     let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
     let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
-    // The message may quote a few more bytes than `text` has, such as trailing whitespace.
-    let reason = message
-        .strip_prefix("unable to parse '")
-        .and_then(|rest| rest.strip_prefix(text)?.split_once("': "))
-        .map_or(message, |(_, reason)| reason);
-    RejectedLine::new(at, text.as_bytes(), reason.to_owned())
+    RejectedLine::new(at, text.as_bytes(), reason)
 }
 
 /// A sink that validates a single line.
@@ -348,13 +343,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_does_not_repeat_the_line() {
-        let check = |line: &str, message: &str, text: &str, reason: &str| {
-            let expected = RejectedLine::new(0, text.as_bytes(), reason.to_owned());
-            assert_eq!(describe_line(0, line.as_bytes(), message), expected);
+    fn rejected_line_is_trimmed() {
+        let check = |line: &str, text: &str| {
+            let expected = RejectedLine::new(0, text.as_bytes(), "bad".to_owned());
+            assert_eq!(describe_line(0, line.as_bytes(), "bad".to_owned()), expected);
         };
-        check("m v=\n", "unable to parse 'm v=': missing field value", "m v=", "missing field value");
-        check("m v=1\n", "beyond", "m v=1", "beyond");
-        check("  n,a v=\"x\ny\"  \n", "unable to parse 'n,a v=\"x\ny\"  ': bad", "n,a v=\"x\ny\"", "bad");
+        check("m v=\n", "m v=");
+        check("  n,a v=\"x\ny\"  \n", "n,a v=\"x\ny\"");
     }
 }
