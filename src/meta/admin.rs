@@ -26,11 +26,6 @@ pub fn node_name(meta: &ClusterMeta, node: NodeId) -> String {
     meta.node(node).map_or_else(|| node.to_string(), |info| info.name_among(&meta.nodes))
 }
 
-/// Returns the `error` of a connection to the node `name` without its leading address, if that is the name.
-pub fn without_name<'a>(name: &str, error: &'a str) -> &'a str {
-    error.strip_prefix(name).and_then(|rest| rest.strip_prefix(": ")).unwrap_or(error)
-}
-
 /// An entry in the list of what is wrong with a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {

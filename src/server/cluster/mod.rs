@@ -3,6 +3,7 @@
 //! | Module | Job | Uses |
 //! |---|---|---|
 //! | [`rpc`] | Carries requests and responses between nodes | |
+//! | [`error_text`] | Classifies the errors that other servers send as text | |
 //! | [`meta`] | Connects the metadata store to the network | `rpc` |
 //! | [`replication`] | Applies remote writes and tracks each replica's progress | `rpc` |
 //! | [`schema_lease`] | Obtains and revokes the leases that let queries skip nodes | `rpc` |
@@ -16,6 +17,7 @@
 //! provides RPC handlers, but `node::rpc_dispatch` decides which one serves each method.
 
 pub(crate) mod admin;
+pub(crate) mod error_text;
 pub(crate) mod handoff;
 pub(crate) mod health;
 pub(crate) mod meta;

@@ -28,7 +28,6 @@ use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, Schema
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
-use tidemark_meta::admin::without_name;
 use tidemark_model::TimeRange;
 use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
 use tidemark_runtime::LocalFuture;
@@ -40,6 +39,7 @@ use super::messages::{
 };
 use super::replica_selection::{AssignedShard, RemoteShard, ReplicaSelector, covering_range};
 use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
+use crate::cluster::error_text::without_name;
 use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
 use crate::cores::{OnDemandScan, ScanStream, batch_bytes};
 

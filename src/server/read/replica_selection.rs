@@ -12,13 +12,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::data::{NodeId, ShardId, ShardRef};
-use tidemark_meta::admin::without_name;
 use tidemark_model::TimeRange;
 
 use super::failover::FailedNodes;
 use super::messages::{NOT_SERVING, ShardStaleness};
 use super::own_writes::Lags;
 use crate::cluster::NodeState;
+use crate::cluster::error_text::without_name;
 use crate::cores::{ClusterProgress, Lag, Replica};
 
 /// A shard to read from another node.

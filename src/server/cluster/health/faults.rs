@@ -13,6 +13,7 @@ use tidemark_runtime::host;
 use super::kind::Kind;
 use super::majority;
 use super::names::node_name;
+use crate::cluster::error_text;
 use crate::cores::{CoreRequest, Cores, Readiness};
 
 /// A core that takes longer counts as not responding.
@@ -122,12 +123,5 @@ async fn of_writing(cores: &Cores) -> Vec<Fault> {
 
 /// Interprets the only fault in the report of a node below feature level 5, which has no kind.
 pub(crate) fn from_released_text(is_fenced: bool, text: &str) -> Fault {
-    let kind = match text {
-        _ if is_fenced => Kind::Fenced,
-        "shutting down" => Kind::Stopping,
-        _ if text.contains("read-only") => Kind::DiskFailed,
-        _ if text.contains("disk full") => Kind::DiskFull,
-        _ => Kind::Overloaded,
-    };
-    Fault::new(kind, text)
+    Fault::new(if is_fenced { Kind::Fenced } else { error_text::fault_kind(text) }, text)
 }

@@ -1,12 +1,12 @@
 //! Explains why nodes cannot reach each other.
 
 use tidemark_engine::data::NodeId;
-use tidemark_meta::admin::{Problem, without_name};
-use tidemark_net::mux::handshake::HandshakeError;
+use tidemark_meta::admin::Problem;
 
 use super::kind::Kind;
 use super::names::{node_name, node_names};
 use crate::cluster::admin::overview::Overview;
+use crate::cluster::error_text::{rejection, without_name};
 
 const NO_REPORT: &str = "it does not report its state, as during its startup";
 
@@ -61,27 +61,4 @@ fn replacement(overview: &Overview, target: NodeId) -> Option<Problem> {
     let cause = format!("node {name} is unreachable, and the new node {successor} has its address {address}");
     let next_step = format!("if its directories are lost, run `tidemarkd cluster remove {name}`");
     Some(Problem { next_step, ..Kind::NodeUnreachable.problem(vec![name], cause) })
-}
-
-/// Returns the kind of problem if a connection error comes from a process that is running. The errors of
-/// other nodes are known only as text.
-fn rejection(error: &str) -> Option<Kind> {
-    use HandshakeError::{Clock, Cluster, Node, Version};
-    if is_any_of(error, &[Clock]) {
-        return Some(Kind::ClockSkew);
-    }
-    let is_rejected = is_any_of(error, &[Cluster, Node, Version]) || is_about_credentials(error);
-    is_rejected.then_some(Kind::ConnectionRejected)
-}
-
-/// Returns whether a connection has failed because of a secret or of TLS.
-pub(super) fn is_about_credentials(error: &str) -> bool {
-    use HandshakeError::{MissingSecret, Secret, WrongProtocol};
-    // These are the words of rustls.
-    let is_tls = ["peer certificate", "fatal alert", "corrupt message"].iter().any(|it| error.contains(it));
-    is_tls || is_any_of(error, &[MissingSecret, Secret, WrongProtocol])
-}
-
-fn is_any_of(error: &str, causes: &[HandshakeError]) -> bool {
-    causes.iter().any(|cause| error.contains(&cause.to_string()))
 }

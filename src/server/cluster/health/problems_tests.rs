@@ -153,7 +153,7 @@ fn connection_errors_of_rustls_are_about_credentials() {
         Error::AlertReceived(AlertDescription::UnknownCA),
         Error::InvalidMessage(InvalidMessage::InvalidContentType),
     ] {
-        assert!(super::links::is_about_credentials(&error.to_string()), "{error}");
+        assert!(crate::cluster::error_text::is_about_credentials(&error.to_string()), "{error}");
     }
 }
 

@@ -17,10 +17,10 @@ use std::time::Duration;
 use tidemark_engine::data::NodeId;
 use tidemark_engine::task::join::join_all;
 
-use super::links;
 use super::majority::{self, OUTAGE_MIN_NS};
 use crate::cluster::admin::overview::missed_deletes;
 use crate::cluster::admin::report::{self, NodeReport};
+use crate::cluster::error_text::is_about_credentials;
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{Cores, Readiness};
 
@@ -120,7 +120,7 @@ fn is_at_fault(
 
 async fn is_rejected(cores: &Cores) -> bool {
     let broken_links = cores.core_health(cores.this()).await.unwrap_or_default().broken_links;
-    broken_links.iter().any(|(_, error)| links::is_about_credentials(error))
+    broken_links.iter().any(|(_, error)| is_about_credentials(error))
 }
 
 /// Returns whether a query through this node could warn. That includes the time until the peers that reach it

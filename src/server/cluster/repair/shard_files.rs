@@ -22,9 +22,10 @@ use tidemark_engine::binary_enum;
 use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::data::replica_state::ReplicaState;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::admin::{node_name, without_name};
+use tidemark_meta::admin::node_name;
 
 use super::confirmation;
+use crate::cluster::error_text::without_name;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
 use crate::cores::{Cores, FileRequest, RepairRequest};
 

@@ -36,6 +36,7 @@ use tidemark_meta::GroupIndex;
 
 use super::field_types;
 use super::split::Response;
+use crate::cluster::error_text::{OUTDATED_METADATA, is_outdated_metadata};
 use crate::cluster::{Nodes, RpcError};
 use crate::cores::Cores;
 
@@ -43,9 +44,6 @@ use crate::cores::Cores;
 const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval during that wait.
 const META_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The reason for rejecting a batch whose shard the node has yet to learn of. Peers compare this text.
-const OUTDATED_METADATA: &str = "the node's cluster metadata is out of date";
 
 /// Appends a batch to the body of a write request.
 pub fn encode_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
@@ -98,7 +96,7 @@ impl ReplicaWriteResult {
     pub(crate) fn is_replica_behind(&self, epoch: u64) -> bool {
         match self {
             Self::OwnersChanged(known) => *known < epoch,
-            Self::Rejected(reason) => reason == OUTDATED_METADATA,
+            Self::Rejected(reason) => is_outdated_metadata(reason),
             _ => false,
         }
     }

@@ -17,6 +17,7 @@ use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{Connector, Stream};
 use tidemark_runtime::Runtime;
 
+use crate::cluster::error_text::dropped_count;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
 use crate::write::subscription_tap::Lines;
 
@@ -190,13 +191,6 @@ impl Destination {
             client.send(request).await.map_err(|error| Failure::Unavailable(error.to_string()))?;
         if status.is_success() { Ok(()) } else { Err(Failure::of_response(status, &text, lines.points)) }
     }
-}
-
-/// Returns the count at the end of InfluxDB's message for a partial write. It omits lines that did not parse,
-/// so 0 says nothing.
-fn dropped_count(body: &[u8]) -> Option<u64> {
-    let (_, end) = std::str::from_utf8(body).ok()?.rsplit_once(" dropped=")?;
-    end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
 }
 
 /// Returns false if no line has an unsigned integer, which `/write` accepts only on request.

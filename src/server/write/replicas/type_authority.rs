@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_meta::admin::without_name;
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
+use crate::cluster::error_text::without_name;
 use crate::cluster::replication::field_types::has_missed_type_reset;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};

@@ -1,0 +1,72 @@
+//! Derives the kinds of errors that other servers send only as text. No other module of the server reads a
+//! message; `tests/tidy/errors.rs` checks that.
+//!
+//! Released nodes and InfluxDB send these words, so rewording a message does not make its old form obsolete.
+
+use tidemark_net::mux::handshake::HandshakeError;
+
+use super::health::kind::Kind;
+use crate::error::ErrorKind;
+
+/// The reason for rejecting a batch whose shard the node has yet to learn of.
+pub(crate) const OUTDATED_METADATA: &str = "the node's cluster metadata is out of date";
+
+/// Returns whether a replica rejected a write with [`OUTDATED_METADATA`].
+pub(crate) fn is_outdated_metadata(reason: &str) -> bool {
+    reason == OUTDATED_METADATA
+}
+
+/// Returns the kind of the only fault in the report of a node below feature level 5.
+pub(crate) fn fault_kind(text: &str) -> Kind {
+    match text {
+        "shutting down" => Kind::Stopping,
+        _ if text.contains("read-only") => Kind::DiskFailed,
+        _ if text.contains("disk full") => Kind::DiskFull,
+        _ => Kind::Overloaded,
+    }
+}
+
+/// Returns the kind of the storage error that a reason quotes. The reasons of `MetaError::Unavailable` and of
+/// the engine's `Invalid` travel between nodes as text.
+pub(crate) fn quoted_storage_error(reason: &str) -> Option<ErrorKind> {
+    let phrases = [
+        ("disk full: ", ErrorKind::DiskFull),
+        ("read-only: ", ErrorKind::ReadOnly),
+        ("corrupted: ", ErrorKind::Corrupt),
+    ];
+    phrases.into_iter().find(|(phrase, _)| reason.contains(phrase)).map(|(_, kind)| kind)
+}
+
+/// Returns the kind of problem if a connection error comes from a process that is running.
+pub(crate) fn rejection(error: &str) -> Option<Kind> {
+    use HandshakeError::{Clock, Cluster, Node, Version};
+    if is_any_of(error, &[Clock]) {
+        return Some(Kind::ClockSkew);
+    }
+    let is_rejected = is_any_of(error, &[Cluster, Node, Version]) || is_about_credentials(error);
+    is_rejected.then_some(Kind::ConnectionRejected)
+}
+
+/// Returns whether a connection has failed because of a secret or of TLS.
+pub(crate) fn is_about_credentials(error: &str) -> bool {
+    use HandshakeError::{MissingSecret, Secret, WrongProtocol};
+    // These are the words of rustls.
+    let is_tls = ["peer certificate", "fatal alert", "corrupt message"].iter().any(|it| error.contains(it));
+    is_tls || is_any_of(error, &[MissingSecret, Secret, WrongProtocol])
+}
+
+fn is_any_of(error: &str, causes: &[HandshakeError]) -> bool {
+    causes.iter().any(|cause| error.contains(&cause.to_string()))
+}
+
+/// Returns the `error` of a connection to the node `name` without its leading address, if that is the name.
+pub(crate) fn without_name<'a>(name: &str, error: &'a str) -> &'a str {
+    error.strip_prefix(name).and_then(|rest| rest.strip_prefix(": ")).unwrap_or(error)
+}
+
+/// Returns the count at the end of InfluxDB's message for a partial write. It omits lines that did not parse,
+/// so 0 says nothing.
+pub(crate) fn dropped_count(body: &[u8]) -> Option<u64> {
+    let (_, end) = std::str::from_utf8(body).ok()?.rsplit_once(" dropped=")?;
+    end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
+}
