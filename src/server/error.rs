@@ -12,6 +12,30 @@ pub(crate) struct ApiError {
     pub text: String,
     /// If set, the client may retry the request after this many seconds.
     pub retry_after_seconds: Option<u32>,
+    pub kind: Option<ErrorKind>,
+}
+
+/// A cause that the tools act on, and that the status does not reveal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorKind {
+    Corrupt,
+    DiskFull,
+    ReadOnly,
+    UnknownCommand,
+    WaitingForCluster,
+}
+
+impl ErrorKind {
+    /// Returns the value of the `X-Tidemark-Error-Kind` header.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Corrupt => "corrupt",
+            Self::DiskFull => "disk-full",
+            Self::ReadOnly => "read-only",
+            Self::UnknownCommand => "unknown-command",
+            Self::WaitingForCluster => "waiting-for-cluster",
+        }
+    }
 }
 
 /// The retry delay when a pool or queue is full. Snapshots and slow readers free space in about a second.
@@ -19,7 +43,11 @@ const RETRY_AFTER_SECONDS: u32 = 1;
 
 impl ApiError {
     pub(crate) fn new(status: u16, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), retry_after_seconds: None }
+        Self { status, text: text.into(), retry_after_seconds: None, kind: None }
+    }
+
+    pub(crate) fn with_kind(self, kind: Option<ErrorKind>) -> Self {
+        Self { kind, ..self }
     }
 
     pub(crate) fn bad_request(text: impl Into<String>) -> Self {

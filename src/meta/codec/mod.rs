@@ -27,6 +27,9 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
     binary::encode(command)
 }
 
+/// The error for a command that only a later release has.
+pub const UNKNOWN_COMMAND: Malformed = Malformed("unknown command");
+
 pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
     let command = Command::take(&mut bytes)?;
     if bytes.is_empty() { Ok(command) } else { Err(Malformed("trailing bytes after a command")) }
@@ -258,7 +261,7 @@ macro_rules! binary_command {
                         shards_per_node: BinaryCodec::take(bytes)?,
                         unreachable: Vec::new(),
                     },
-                    _ => return Err(Malformed("unknown command")),
+                    _ => return Err(UNKNOWN_COMMAND),
                 })
             }
         }

@@ -22,6 +22,7 @@ pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; chars
 const VERSION: HeaderName = HeaderName::from_static("x-influxdb-version");
 const BUILD: HeaderName = HeaderName::from_static("x-influxdb-build");
 const ERROR: HeaderName = HeaderName::from_static("x-influxdb-error");
+const ERROR_KIND: HeaderName = HeaderName::from_static("x-tidemark-error-kind");
 const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -83,6 +84,9 @@ pub(crate) fn error_with_body(
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
             headers.insert(ERROR, value);
         }
+    }
+    if let Some(kind) = error.kind {
+        headers.insert(ERROR_KIND, HeaderValue::from_static(kind.name()));
     }
     if let Some(seconds) = error.retry_after_seconds {
         headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));

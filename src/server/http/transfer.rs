@@ -30,7 +30,7 @@ use tidemark_engine::Error as EngineError;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::codec::{FORMAT, decode_command, encode_meta, encode_meta_format_3};
+use tidemark_meta::codec::{FORMAT, UNKNOWN_COMMAND, decode_command, encode_meta, encode_meta_format_3};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 use tidemark_net::pool::Reservation;
@@ -38,9 +38,10 @@ use tidemark_net::pool::Reservation;
 use super::origin::is_cross_site;
 use super::{Head, Http, reply};
 use crate::cluster::Nodes;
+use crate::cluster::error_text::quoted_storage_error;
 use crate::cluster::repair::backup_source::{self, ImportRequest, ReplicaError};
 use crate::cores::{CoreReply, CoreRequest, FileRequest};
-use crate::error::ApiError;
+use crate::error::{ApiError, ErrorKind};
 use crate::service::continuous_query;
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -53,8 +54,32 @@ const FIELD_BYTES: u64 = 192;
 
 type Result<T> = std::result::Result<T, ApiError>;
 
-fn malformed(Malformed(reason): Malformed) -> ApiError {
-    ApiError::bad_request(format!("malformed request body: {reason}"))
+fn malformed(error: Malformed) -> ApiError {
+    let kind = (error == UNKNOWN_COMMAND).then_some(ErrorKind::UnknownCommand);
+    ApiError::bad_request(format!("malformed request body: {}", error.0)).with_kind(kind)
+}
+
+/// Converts an error of this node's engine, or of another node's.
+fn storage_error(error: EngineError) -> ApiError {
+    let kind = match &error {
+        EngineError::Corrupted { .. } => Some(ErrorKind::Corrupt),
+        EngineError::DiskFull { .. } => Some(ErrorKind::DiskFull),
+        EngineError::ReadOnly { .. } => Some(ErrorKind::ReadOnly),
+        EngineError::Invalid(reason) => {
+            quoted_storage_error(reason).filter(|kind| *kind == ErrorKind::Corrupt)
+        }
+        _ => None,
+    };
+    ApiError::from(error).with_kind(kind)
+}
+
+fn command_error(error: MetaError) -> ApiError {
+    match &error {
+        MetaError::Unavailable(reason) => {
+            ApiError::overload(error.to_string()).with_kind(quoted_storage_error(reason))
+        }
+        _ => ApiError::bad_request(error.to_string()),
+    }
 }
 
 impl Http {
@@ -163,10 +188,7 @@ impl Http {
             | Command::CreateSubscription { .. } => {}
             _ => return Err(ApiError::forbidden("this metadata command is not allowed through /move")),
         }
-        let outcome = self.cores.propose(command).await.map_err(|error| match error {
-            MetaError::Unavailable(_) => ApiError::overload(error.to_string()),
-            error => ApiError::bad_request(error.to_string()),
-        })?;
+        let outcome = self.cores.propose(command).await.map_err(command_error)?;
         Ok(binary::encode(&outcome.id))
     }
 
@@ -211,8 +233,8 @@ impl Http {
     }
 
     async fn file_request(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
-        match self.cores.call(core, CoreRequest::File(request)).await? {
-            CoreReply::File(result) => Ok(result?),
+        match self.cores.call(core, CoreRequest::File(request)).await.map_err(storage_error)? {
+            CoreReply::File(result) => result.map_err(storage_error),
             _ => Err(ApiError::internal("BUG: unexpected reply type from a core")),
         }
     }
@@ -243,7 +265,7 @@ impl From<ReplicaError> for ApiError {
         match failure {
             ReplicaError::Unavailable(reason) => Self::overload(reason),
             ReplicaError::Rejected(_, EngineError::Closed) => Self::not_found("the node has no such shard"),
-            ReplicaError::Rejected(_, error) => error.into(),
+            ReplicaError::Rejected(_, error) => storage_error(error),
         }
     }
 }
@@ -264,4 +286,41 @@ fn shard_parameter(head: &Head) -> Result<ShardRef> {
 fn number_parameter(head: &Head, name: &str) -> Result<u64> {
     let text = head.parameters.get(name);
     text.parse().map_err(|_| ApiError::bad_request(format!("{name} is not a number: {text}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_query::encode::Format;
+
+    use super::*;
+
+    #[test]
+    fn responses_name_the_kinds_that_tools_act_on() {
+        let check = |error: ApiError, status: u16, kind: Option<&str>| {
+            let response = reply::error(&error, "", Format::default());
+            let header = response.headers().get("X-Tidemark-Error-Kind").map(|it| it.to_str().unwrap());
+            assert_eq!((response.status().as_u16(), header), (status, kind), "{error}");
+        };
+        let relayed = |error: &EngineError| {
+            let received = binary::decode_exact(&binary::encode(error)).unwrap();
+            ApiError::from(ReplicaError::Rejected(NodeId(2), received))
+        };
+        let uncommitted = |error: &EngineError| command_error(MetaError::Unavailable(error.to_string()));
+        let corrupt = EngineError::Corrupted { file: "f".into(), offset: 1, what: "checksum".into() };
+        let full = EngineError::DiskFull { free_bytes: 7 };
+        let read_only = EngineError::ReadOnly { reason: "sync failed".into() };
+
+        check(relayed(&corrupt), 500, Some("corrupt"));
+        check(relayed(&EngineError::Invalid(corrupt.to_string())), 500, Some("corrupt"));
+        check(relayed(&full), 503, Some("disk-full"));
+        check(relayed(&read_only), 503, Some("read-only"));
+        check(relayed(&EngineError::Closed), 404, None);
+        check(relayed(&EngineError::QUERY_POOL_FULL), 503, None);
+        check(uncommitted(&full), 503, Some("disk-full"));
+        check(uncommitted(&read_only), 503, Some("read-only"));
+        check(uncommitted(&EngineError::Closed), 503, None);
+        check(command_error(MetaError::DatabaseNotFound(full.to_string())), 400, None);
+        check(malformed(decode_command(&[127]).unwrap_err()), 400, Some("unknown-command"));
+        check(malformed(decode_command(&[]).unwrap_err()), 400, None);
+    }
 }

@@ -386,6 +386,6 @@ fn starts_as_text(body: &[u8]) -> bool {
 
 impl From<WriteError> for ApiError {
     fn from(error: WriteError) -> Self {
-        Self { status: error.status(), retry_after_seconds: error.retry_after(), text: error.to_string() }
+        Self { retry_after_seconds: error.retry_after(), ..Self::new(error.status(), error.to_string()) }
     }
 }
