@@ -9,7 +9,8 @@ use tidemark::http::INFLUXDB_VERSION;
 use tidemark::node::{self, RunOptions};
 use tidemark_cli::server::{Command, ConfigArgs, Request, RunArgs, config_file};
 use tidemark_cli::{errln, out, outln};
-use tidemark_config::{ConfigError, EffectiveConfig, Secrets};
+use tidemark_config::{EffectiveConfig, Secrets};
+use tidemark_runtime::PlainError;
 use tidemark_runtime::allocator::retain_freed_memory;
 #[cfg(feature = "sim")]
 use tidemark_runtime::heap::Counting;
@@ -55,8 +56,8 @@ fn execute(command: Command) -> Result<ExitCode, String> {
         Command::ClusterDecommission(args) => return tidemark_tools::cluster::decommission(&args),
         Command::ClusterRemove(args) => return tidemark_tools::cluster::remove(&args),
         Command::ClusterRecover(args) => tidemark_tools::cluster::recover(&args).map(|()| true),
-        Command::Run(args) => run(args).map(|()| true),
-        Command::Config(args) => print_config(&args).map(|()| true),
+        Command::Run(args) => run(args).map(|()| true).map_err(|error| error.to_string()),
+        Command::Config(args) => print_config(&args).map(|()| true).map_err(|error| error.to_string()),
         Command::Backup(args) => tidemark_tools::backup(&args),
         Command::BackupList(args) => tidemark_tools::list_snapshots(&args),
         Command::BackupVerify(args) => tidemark_tools::verify_backup(&args),
@@ -75,7 +76,7 @@ fn execute(command: Command) -> Result<ExitCode, String> {
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run(args: RunArgs) -> Result<(), String> {
+fn run(args: RunArgs) -> Result<(), PlainError> {
     abort_on_panic();
     retain_freed_memory();
     tidemark::REVISION.get_or_init(|| (BUILD_BRANCH, BUILD_COMMIT));
@@ -97,15 +98,14 @@ fn abort_on_panic() {
     }));
 }
 
-fn print_config(args: &ConfigArgs) -> Result<(), String> {
+fn print_config(args: &ConfigArgs) -> Result<(), PlainError> {
     let file = config_file(args.config.as_ref());
-    let message = |error: ConfigError| error.to_string();
     let effective =
-        EffectiveConfig::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(message)?;
+        EffectiveConfig::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(PlainError::new)?;
     for warning in effective.variable_warnings() {
         errln!("{warning}");
     }
-    node::validate_config(&effective.config().map_err(message)?)?;
+    node::validate_config(&effective.config().map_err(PlainError::new)?)?;
     let ignored = effective.ignored_keys();
     if !ignored.is_empty() {
         errln!("these settings have no effect in Tidemark: {}", ignored.join(", "));

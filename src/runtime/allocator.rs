@@ -17,6 +17,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use crate::heartbeat::FAST_INTERVAL;
+use crate::{ErrorContext, PlainError};
 
 /// Memory that stays free for this long, such as after a burst or a large query, is returned to the kernel.
 const RETENTION: Duration = Duration::from_secs(300);
@@ -49,7 +50,7 @@ pub fn retain_freed_memory() {
 }
 
 /// Starts the thread that returns freed memory while the resident heap exceeds `budget_bytes`.
-pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), String> {
+pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), PlainError> {
     let statm = File::open("/proc/self/statm").ok();
     // Without `/proc`, nothing shows that there is room to retain memory.
     let resident_bytes = move || statm.as_ref().and_then(anonymous_bytes).unwrap_or(budget_bytes);
@@ -76,7 +77,7 @@ pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), String> {
         }
     };
     let purger = thread::Builder::new().name("purger".to_owned()).spawn(watch);
-    let purger = purger.map_err(|error| format!("failed to start the purger thread: {error}"))?;
+    let purger = purger.context("failed to start the purger thread")?;
     PURGER.get_or_init(|| purger.thread().clone());
     Ok(())
 }

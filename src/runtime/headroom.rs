@@ -8,8 +8,8 @@ use std::sync::RwLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::helper;
 use crate::host::{FILES_FREE_MIN, probe_descriptors};
+use crate::{PlainError, helper};
 
 /// The core and four I/O threads on epoll. On io_uring, one blocking thread and the kernel's workers.
 const THREADS_PER_CORE: usize = 5;
@@ -24,14 +24,15 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks that the threads for `cores` cores can start on either backend. Also starts the helper thread,
 /// because I/O threads may later use up the limit.
-pub fn prepare_threads(cores: usize) -> Result<(), String> {
+pub fn prepare_threads(cores: usize) -> Result<(), PlainError> {
     let needed = cores * THREADS_PER_CORE + SHARED_THREADS;
     let available = available_threads(needed);
     if available < needed {
         return Err(format!(
             "the server needs {needed} more threads, but can start only {available}: raise the limit with \
              ulimit -u, TasksMax or the container's PID limit, or reduce [engine] cores from {cores}"
-        ));
+        )
+        .into());
     }
     helper::offload(Box::new(|| ()));
     Ok(())
@@ -63,12 +64,13 @@ fn available_threads(wanted: usize) -> usize {
 }
 
 /// Checks that `cores` cores can open their descriptors. Call it after the listeners are bound.
-pub fn check_descriptors(cores: usize) -> Result<(), String> {
+pub fn check_descriptors(cores: usize) -> Result<(), PlainError> {
     let needed = cores * DESCRIPTORS_PER_CORE + FILES_FREE_MIN;
     probe_descriptors(needed).map_err(|(available, error)| {
         format!(
             "the server needs {needed} more file descriptors, but can open only {available}: {error}; \
              raise the limit with ulimit -n or LimitNOFILE, or reduce [engine] cores from {cores}"
         )
+        .into()
     })
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::PathBuf;
 
-use crate::locked_memory;
+use crate::{ErrorContext, PlainError, locked_memory};
 
 /// The resources available to the process.
 #[derive(Debug, Clone)]
@@ -117,7 +117,7 @@ const REQUIRED_OPERATIONS: [(u8, &str); 9] = [
 ];
 
 /// Checks that the host can run `cores` cores on io_uring. The error says what is missing and how to fix it.
-pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), String> {
+pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), PlainError> {
     let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
         Some(libc::EPERM) | Some(libc::EACCES) => "io_uring is not permitted for this process: set the \
              sysctl kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's \
@@ -140,13 +140,13 @@ pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), String> {
         format!("failed to probe io_uring operations: {error}; Linux 5.11 or newer is required")
     })?;
     if let Some((_, name)) = REQUIRED_OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
-        return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required"));
+        return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required").into());
     }
     // Linux 5.11 added this feature. Earlier kernels list the operations, but are not supported.
     if !ring.params().is_feature_ext_arg() {
-        return Err("this kernel's io_uring is too old: Linux 5.11 or newer is required".to_owned());
+        return Err("this kernel's io_uring is too old: Linux 5.11 or newer is required".into());
     }
-    ring.submit().map_err(|error| format!("failed to submit to io_uring: {error}"))?;
+    ring.submit().context("failed to submit to io_uring")?;
     let needed = (host.memlock_bytes_per_core * cores as u64).max(MEMLOCK_BYTES_MIN);
     if host.memlock_bytes < needed {
         return Err(format!(
@@ -154,7 +154,8 @@ pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), String> {
              ulimit -l {} or LimitMEMLOCK=infinity, or reduce [engine] cores",
             host.memlock_bytes,
             needed / 1024
-        ));
+        )
+        .into());
     }
     Ok(())
 }
@@ -335,7 +336,7 @@ mod tests {
     #[test]
     fn low_memlock_limit_error_suggests_a_fix() {
         let host = Host { memlock_bytes: 64 << 10, ..detect() };
-        let message = check_io_uring(&host, 4).unwrap_err();
+        let message = check_io_uring(&host, 4).unwrap_err().to_string();
         assert!(message.contains("ulimit -l") || message.contains("io_uring"), "{message}");
     }
 }

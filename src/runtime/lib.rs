@@ -27,6 +27,7 @@ mod helper;
 pub mod host;
 mod locked_memory;
 pub mod malloc;
+mod plain_error;
 mod policy;
 pub mod query_pool;
 mod shared_slots;
@@ -45,6 +46,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 pub use clock::Uptime;
+pub use plain_error::{ErrorContext, PlainError};
 pub use shared_slots::SharedSlots;
 
 /// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100

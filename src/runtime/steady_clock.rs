@@ -19,6 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::clock::{monotonic_ns, wall_ns};
+use crate::{ErrorContext, PlainError};
 
 const SECOND_NS: i64 = 1_000_000_000;
 const HOUR_NS: i64 = 3_600 * SECOND_NS;
@@ -75,7 +76,7 @@ impl Drop for ClockThread {
 }
 
 /// Resumes the clock from its file in `dir`, and starts a thread that compares it with the system clock.
-pub fn start(dir: &Path) -> Result<ClockThread, String> {
+pub fn start(dir: &Path) -> Result<ClockThread, PlainError> {
     let path = dir.join("clock");
     let text = fs::read_to_string(&path).unwrap_or_default();
     let (mut state, mut checked_ns) = (State::resume(&text, wall_ns()), monotonic_ns() as i64);
@@ -114,7 +115,7 @@ pub fn start(dir: &Path) -> Result<ClockThread, String> {
         check();
     };
     let thread = std::thread::Builder::new().name("clock".to_owned()).spawn(check_loop);
-    let thread = thread.map_err(|error| format!("failed to start the clock thread: {error}"))?;
+    let thread = thread.context("failed to start the clock thread")?;
     Ok(ClockThread(Some((running, thread))))
 }
 

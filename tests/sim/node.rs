@@ -36,7 +36,7 @@ use tidemark_net::socket::sim::Network;
 use tidemark_query::Reject;
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::sim::Simulation;
-use tidemark_runtime::{LocalFuture, Priority, Runtime};
+use tidemark_runtime::{LocalFuture, PlainError, Priority, Runtime};
 
 use crate::oracle::StoredPoints;
 
@@ -164,8 +164,8 @@ impl NodeServices for CoreServices {
         None
     }
 
-    fn run_continuous_queries(&self, _: String, _: String, _: i64) -> LocalFuture<Result<(), String>> {
-        Box::pin(async { Err("continuous queries are not simulated".to_owned()) })
+    fn run_continuous_queries(&self, _: String, _: String, _: i64) -> LocalFuture<Result<(), PlainError>> {
+        Box::pin(async { Err("continuous queries are not simulated".into()) })
     }
 
     fn count_senders(&self, _: bool) -> Vec<ClientRequestCount> {
@@ -309,7 +309,7 @@ impl Node {
                 )
                 .await;
                 if let Err(error) = &result {
-                    report_failure(error);
+                    report_failure(&error.to_string());
                 }
                 let _ = started.send((core, result, services, peers, dispatcher));
             });

@@ -13,7 +13,7 @@ use crate::repair::simulate_cluster;
 const READY_WITHIN: Duration = Duration::from_secs(5);
 
 async fn readiness(world: &World, index: usize) -> Result<(), String> {
-    node(world, index).cluster_commands(0).ready().await
+    node(world, index).cluster_commands(0).ready().await.map_err(String::from)
 }
 
 async fn wait_until_ready(world: &World, index: usize, timeout: Duration) {

@@ -5,6 +5,7 @@
 //! never on a core.
 
 use argon2::{Algorithm, Argon2, Params, PasswordHasher, PasswordVerifier, Version};
+use tidemark_runtime::PlainError;
 
 /// Returns a hasher with the recommended parameters: 19 MiB, 2 passes, 1 lane.
 fn hasher() -> Argon2<'static> {
@@ -12,9 +13,8 @@ fn hasher() -> Argon2<'static> {
 }
 
 /// Hashes a password. `salt` must be random.
-pub(crate) fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
-    let hash =
-        hasher().hash_password_with_salt(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
+pub(crate) fn hash(password: &str, salt: [u8; 16]) -> Result<String, PlainError> {
+    let hash = hasher().hash_password_with_salt(password.as_bytes(), &salt).map_err(PlainError::new)?;
     Ok(hash.to_string())
 }
 

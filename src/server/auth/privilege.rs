@@ -4,6 +4,7 @@
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
+use tidemark_runtime::PlainError;
 
 /// A privilege that a statement requires.
 enum Requirement<'a> {
@@ -115,7 +116,7 @@ pub(crate) fn authorize(
     statements: &[ResolvedStatement],
     user: Option<&UserInfo>,
     meta: &ClusterMeta,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     if !meta.has_admin() {
         return match statements.first().map(ResolvedStatement::statement) {
             Some(Statement::CreateUser { admin: true, .. }) => Ok(()),
@@ -143,7 +144,8 @@ pub(crate) fn authorize(
                 "{} not authorized to execute statement '{}', requires {missing_privilege}",
                 user.name,
                 statement.original()
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -155,7 +157,7 @@ pub(crate) fn reauthorize(
     statement: &ResolvedStatement,
     user: Option<&UserInfo>,
     meta: &ClusterMeta,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let Some(user) = user.filter(|user| !user.admin) else { return Ok(()) };
     match meta.user(&user.name).filter(|current| current.privileges != user.privileges) {
         None => Ok(()),

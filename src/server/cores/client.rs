@@ -11,7 +11,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
-use tidemark_runtime::{LocalFuture, Priority};
+use tidemark_runtime::{LocalFuture, PlainError, Priority};
 
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
@@ -156,7 +156,7 @@ impl Cores {
         database: String,
         name: String,
         time: i64,
-    ) -> Result<Result<(), String>> {
+    ) -> Result<Result<(), PlainError>> {
         Ok(payload!(
             self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await?,
             ContinuousQueriesRun

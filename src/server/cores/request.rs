@@ -13,7 +13,7 @@ use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutco
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_model::TimeRange;
 use tidemark_query::Reject;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::copies::CopyProgress;
 use super::counters::CoreStats;
@@ -296,7 +296,7 @@ pub enum CoreReply {
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
     Late(Option<LatePointsReport>),
-    ContinuousQueriesRun(Result<(), String>),
+    ContinuousQueriesRun(Result<(), PlainError>),
     Senders(Vec<ClientRequestCount>),
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),

@@ -25,7 +25,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
 use tidemark_net::socket::system::AcceptedConnection;
-use tidemark_runtime::{LocalFuture, Priority, Runtime, SharedAtomics};
+use tidemark_runtime::{LocalFuture, PlainError, Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;
 use super::serve::{
@@ -117,13 +117,13 @@ pub struct StoreSetup {
 
 /// A barrier at which each core waits for all others.
 pub struct StartupBarrier {
-    arrived: flume::Sender<Result<usize, String>>,
+    arrived: flume::Sender<Result<usize, PlainError>>,
     release: flume::Receiver<()>,
 }
 
 /// The control thread's side of [`StartupBarrier`].
 pub struct BarrierController {
-    arrivals: flume::Receiver<Result<usize, String>>,
+    arrivals: flume::Receiver<Result<usize, PlainError>>,
     release: Vec<flume::Sender<()>>,
 }
 
@@ -138,7 +138,7 @@ pub fn startup_barriers(cores: usize) -> (BarrierController, Vec<StartupBarrier>
 
 impl BarrierController {
     /// Waits for all cores to arrive, then releases them. Returns the error of a core that failed first.
-    pub async fn release_all(&self) -> Result<(), String> {
+    pub async fn release_all(&self) -> Result<(), PlainError> {
         for _ in &self.release {
             self.arrivals
                 .recv_async()
@@ -163,7 +163,7 @@ impl StartupBarrier {
     pub fn failure_reporter(&self) -> impl FnOnce(&str) + use<> {
         let arrived = self.arrived.clone();
         move |error| {
-            let _ = arrived.send(Err(error.to_owned()));
+            let _ = arrived.send(Err(error.into()));
         }
     }
 }

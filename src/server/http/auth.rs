@@ -8,6 +8,7 @@ use std::rc::Rc;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
 use tidemark_meta::UserInfo;
+use tidemark_runtime::PlainError;
 
 use super::credentials::{RequestCredentials, request_credentials};
 use super::origin::is_forwarded;
@@ -120,18 +121,18 @@ impl Http {
     }
 
     /// Verifies a bearer token's signature and expiry, and returns its username.
-    fn verify_bearer_token(&self, token: &str) -> Result<String, String> {
+    fn verify_bearer_token(&self, token: &str) -> Result<String, PlainError> {
         let secret = &self.config.http.shared_secret;
         if secret.len() < SECRET_BYTES_MIN {
-            return Err("bearer auth disabled".to_owned());
+            return Err("bearer auth disabled".into());
         }
         if token.find('.').unwrap_or(token.len()) > TOKEN_HEADER_BYTES_MAX {
-            return Err("token header is too long".to_owned());
+            return Err("token header is too long".into());
         }
-        let header = jsonwebtoken::decode_header(token).map_err(|error| error.to_string())?;
+        let header = jsonwebtoken::decode_header(token).map_err(PlainError::new)?;
         // Only HMAC algorithms use the shared secret as their key.
         if !matches!(header.alg, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512) {
-            return Err(format!("unexpected signing method: {:?}", header.alg));
+            return Err(format!("unexpected signing method: {:?}", header.alg).into());
         }
         let mut validation = Validation::new(header.alg);
         validation.required_spec_claims.clear();
@@ -147,10 +148,10 @@ impl Http {
         })?;
         claims.claims.check_times(self.cores.runtime().wall_ns() as f64 / 1e9)?;
         match claims.claims.username {
-            None => Err("token must contain a username".to_owned()),
+            None => Err("token must contain a username".into()),
             Some(serde_json::Value::String(name)) if !name.is_empty() => Ok(name),
-            Some(serde_json::Value::String(_)) => Err("token must contain a username".to_owned()),
-            Some(_) => Err("username in token must be a string".to_owned()),
+            Some(serde_json::Value::String(_)) => Err("token must contain a username".into()),
+            Some(_) => Err("username in token must be a string".into()),
         }
     }
 }

@@ -7,6 +7,7 @@
 
 use tidemark_influxql::{MemoryBudget, Parameter, ParseError, Query, bounded_name, parse_query_within};
 use tidemark_net::pool::Reservation;
+use tidemark_runtime::PlainError;
 
 use super::memory::{grow_query, query_claim, query_too_large};
 use super::{Head, Http, Parameters};
@@ -27,7 +28,7 @@ type BoundParameters = tidemark_influxql::Parameters;
 
 pub(super) enum Failure {
     TooLarge,
-    Parameters(String),
+    Parameters(PlainError),
     Syntax(ParseError),
 }
 
@@ -131,7 +132,7 @@ fn json_bytes(json: &str) -> usize {
 }
 
 /// Parses bound parameters from a JSON object.
-fn parse_bound_parameters(text: &str) -> Result<BoundParameters, String> {
+fn parse_bound_parameters(text: &str) -> Result<BoundParameters, PlainError> {
     if text.is_empty() {
         return Ok(BoundParameters::new());
     }
@@ -144,7 +145,7 @@ fn parse_bound_parameters(text: &str) -> Result<BoundParameters, String> {
         serde_json::Value::Number(_) => "number",
         serde_json::Value::Bool(_) => "bool",
     };
-    Err(format!("json: cannot unmarshal {kind} into Go value of type map[string]interface {{}}"))
+    Err(format!("json: cannot unmarshal {kind} into Go value of type map[string]interface {{}}").into())
 }
 
 /// Formats a JSON error, matching Go's message for truncated input and for an invalid first character.
@@ -157,11 +158,11 @@ fn json_error(text: &str, error: &serde_json::Error) -> String {
     }
 }
 
-fn bound_values(values: serde_json::Map<String, serde_json::Value>) -> Result<BoundParameters, String> {
+fn bound_values(values: serde_json::Map<String, serde_json::Value>) -> Result<BoundParameters, PlainError> {
     values.into_iter().map(|(name, value)| Ok((name, bound_value(value)?))).collect()
 }
 
-fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
+fn bound_value(value: serde_json::Value) -> Result<Parameter, PlainError> {
     use serde_json::Value;
     Ok(match value {
         Value::String(text) => Parameter::String(text),
@@ -201,7 +202,7 @@ mod tests {
             ("zz", "invalid character 'z' looking for beginning of value"),
             ("{\"a\":", "unexpected EOF"),
         ] {
-            assert_eq!(super::parse_bound_parameters(text).unwrap_err(), expected);
+            assert_eq!(super::parse_bound_parameters(text).unwrap_err().to_string(), expected);
         }
         assert!(super::parse_bound_parameters("null").unwrap().is_empty());
     }

@@ -13,13 +13,13 @@ use tidemark_line_protocol::BYTE_ORDER_MARK;
 use tidemark_meta::{ClusterMeta, Privilege};
 use tidemark_net::budget::{Budget, Usage};
 use tidemark_net::socket::BoxStream;
-use tidemark_runtime::{LocalFuture, Runtime};
+use tidemark_runtime::{LocalFuture, PlainError, Runtime};
 
 use super::closing_error;
 use crate::write::WriteRequest;
 
 /// Checks that a user and password are authorized to write. The error is sent to the client.
-pub(crate) type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
+pub(crate) type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), PlainError>>>;
 
 /// The maximum length of the first line.
 const LINE_BYTES_MAX: usize = 4 << 10;
@@ -39,7 +39,7 @@ pub(crate) async fn login(
     let (line, rest) = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
     let result = match parse_credentials(&line) {
         Some((user, password)) => authenticate(user.clone(), password).await.map(|()| user),
-        None => Err("unable to parse authentication credentials".to_owned()),
+        None => Err("unable to parse authentication credentials".into()),
     };
     let error = match result {
         Ok(user) => return Ok((user, rest)),
@@ -54,11 +54,15 @@ pub(crate) async fn login(
 
 /// Checks that `user` may write a batch. The listener's database name may have been given to another database
 /// since the login.
-pub(crate) fn reauthorize(user: &str, request: &WriteRequest<'_>, meta: &ClusterMeta) -> Result<(), String> {
+pub(crate) fn reauthorize(
+    user: &str,
+    request: &WriteRequest<'_>,
+    meta: &ClusterMeta,
+) -> Result<(), PlainError> {
     let database = request.destination(meta).map_or(request.database, |(database, _)| database.name.as_str());
     match meta.user(user).is_some_and(|user| user.is_authorized(Privilege::Write, database)) {
         true => Ok(()),
-        false => Err(format!("\"{user}\" user is not authorized to write to database \"{database}\"")),
+        false => Err(format!("\"{user}\" user is not authorized to write to database \"{database}\"").into()),
     }
 }
 
@@ -122,7 +126,7 @@ mod tests {
             let actual = simulation.block_on(async move {
                 let authenticate: Authenticator = Rc::new(|user, password| {
                     let is_valid = (user.as_str(), password.as_str()) == ("me", "right");
-                    Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".to_owned()) })
+                    Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".into()) })
                 });
                 client.write_all(input.as_bytes()).await.expect("failed to send to the server");
                 let mut server: BoxStream = Box::new(server);

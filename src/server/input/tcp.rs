@@ -247,7 +247,7 @@ impl<B: Backend> TcpInput<B> {
             if self.authenticator.is_some()
                 && let Err(error) = login::reauthorize(&buffer.user, &request, &meta)
             {
-                break Err(WriteError::Failed(error));
+                break Err(WriteError::Failed(error.into()));
             }
             // Boxed, so that an idle connection does not hold this large future.
             match Box::pin(self.writer.write_lines(&request, lines)).await {

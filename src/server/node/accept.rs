@@ -15,7 +15,7 @@ use tidemark_net::socket::draining::DrainingStream;
 use tidemark_net::socket::system::{AcceptedConnection, SocketListener};
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{ErrorContext, PlainError, Priority, Runtime};
 
 use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
@@ -58,7 +58,7 @@ pub(crate) fn start_listening(
     tcp: Option<OwnedFd>,
     unix: Option<OwnedFd>,
     certificates: &ActiveCertificates,
-) -> Result<flume::Sender<()>, String> {
+) -> Result<flume::Sender<()>, PlainError> {
     let (stop, stopped) = flume::bounded::<()>(0);
     let runtime = services.cores.runtime().clone();
     let acceptor = Acceptor {
@@ -71,7 +71,7 @@ pub(crate) fn start_listening(
     let tcp = tcp.map(SocketListener::tcp);
     let unix = unix.map(SocketListener::unix);
     for listener in [tcp, unix].into_iter().flatten() {
-        let listener = listener.map_err(|error| format!("failed to listen for HTTP connections: {error}"))?;
+        let listener = listener.context("failed to listen for HTTP connections")?;
         let (acceptor, stopped) = (acceptor.clone(), stopped.clone());
         runtime.spawn(Priority::Ingest, async move {
             let stop = async {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tidemark_config::socket_address;
 use tidemark_net::socket::system;
+use tidemark_runtime::{ErrorContext, PlainError};
 
 /// How long startup waits for an address that is in use, and how often it retries.
 pub(crate) const BIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,10 +24,9 @@ pub(crate) fn bind_listener(
     address: &str,
     transport: Transport,
     cores: usize,
-) -> Result<(Vec<OwnedFd>, SocketAddr), String> {
-    let address = socket_address(address).map_err(|error| error.to_string())?;
-    bind_per_core(address, transport, cores, BIND_TIMEOUT)
-        .map_err(|error| format!("cannot listen on {address}: {error}"))
+) -> Result<(Vec<OwnedFd>, SocketAddr), PlainError> {
+    let address = socket_address(address).map_err(PlainError::new)?;
+    bind_per_core(address, transport, cores, BIND_TIMEOUT).context(format_args!("cannot listen on {address}"))
 }
 
 pub(crate) fn bind_per_core(

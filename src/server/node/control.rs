@@ -3,6 +3,8 @@
 use super::tls::certificates::Certificates;
 use crate::cluster::NodeTls;
 
+use tidemark_runtime::PlainError;
+
 /// A core's report to the control thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
@@ -17,7 +19,7 @@ pub(crate) enum Event {
     /// The reply to [`ControlCommand::Close`].
     Closed,
     /// The core cannot continue, and the process must exit with this message.
-    Failed(String),
+    Failed(PlainError),
 }
 
 /// A command from the control thread to a core.

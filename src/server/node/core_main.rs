@@ -11,7 +11,7 @@ use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::MetaStore;
 use tidemark_net::budget::Budget;
 use tidemark_net::socket::system::{SocketConnector, SocketListener};
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{ErrorContext, PlainError, Priority, Runtime};
 
 use super::bootstrap::join::NodeDescriptor;
 use super::bootstrap::open::{Disks, StartedCore, start};
@@ -67,12 +67,11 @@ impl CoreMain {
         if let Err(error) = self.try_run(runtime).await {
             let error = format!("core {core}: {error}");
             report_failure(&error);
-            let _ = events.send(Event::Failed(error));
+            let _ = events.send(Event::Failed(error.into()));
         }
     }
 
-    async fn try_run(self, runtime: Runtime) -> Result<(), String> {
-        let error_text = |error: tidemark_engine::Error| error.to_string();
+    async fn try_run(self, runtime: Runtime) -> Result<(), PlainError> {
         let registry =
             Rc::new(ServiceRegistry { recent_warnings: self.recent_warnings, ..ServiceRegistry::default() });
         let Sockets { http: http_socket, unix, rpc: rpc_socket, inputs: input_sockets, early_datagrams } =
@@ -80,7 +79,7 @@ impl CoreMain {
         let (request_bytes, monitors_peers) = (self.memory.rpc_requests, self.setup.endpoint.core() == 0);
         let dispatcher = RpcDispatcher::new(&self.meta_rpc_channel);
         let listener = rpc_socket.map(SocketListener::tcp).transpose();
-        let listener = listener.map_err(|error| format!("failed to listen for RPC connections: {error}"))?;
+        let listener = listener.context("failed to listen for RPC connections")?;
         let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.rpc_auth);
         let (peers, rpc_server) = rpc_listener::start(
             handshaker.clone(),
@@ -91,7 +90,7 @@ impl CoreMain {
         );
         let meta_requests = self.meta_rpc_channel.1;
         let events = self.events.clone();
-        let on_removed = Rc::new(move |reason| _ = events.send(Event::Failed(reason)));
+        let on_removed = Rc::new(move |reason: String| _ = events.send(Event::Failed(reason.into())));
         let bootstrap_peers = monitors_peers.then(|| {
             rpc_listener::bootstrap_peers(&runtime, &peers, &self.config.join, meta_requests, on_removed)
         });
@@ -135,7 +134,7 @@ impl CoreMain {
             hints_disk,
             meta.clone(),
         );
-        let hints = hints.await.map_err(error_text)?;
+        let hints = hints.await.map_err(PlainError::new)?;
         let replica = ReplicaService::new(cores.clone(), Rc::new(peers));
         dispatcher.enable_data_rpcs(cores.clone(), replica, executor.clone());
         if let Some(subscriber) = services.start_subscriber(self.subscriber_tls) {
@@ -200,12 +199,12 @@ impl CoreMain {
         if let Err(error) = core.close(shutdown::flush_timeout(elapsed)).await {
             tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");
         }
-        hints.close().await.map_err(error_text)?;
+        hints.close().await.map_err(PlainError::new)?;
         if let Some(rejects) = registry.rejects.get() {
-            rejects.close(cores.now().possible.earliest).await.map_err(error_text)?;
+            rejects.close(cores.now().possible.earliest).await.map_err(PlainError::new)?;
         }
         if let Some(meta) = meta {
-            meta.close().await.map_err(error_text)?;
+            meta.close().await.map_err(PlainError::new)?;
         }
         let _ = self.events.send(Event::Closed);
         Ok(())

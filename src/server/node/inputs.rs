@@ -16,7 +16,7 @@ use tidemark_meta::{Command, MetaError, Privilege};
 use tidemark_net::budget::Usage;
 use tidemark_net::socket::system::{SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{ErrorContext, PlainError, Priority};
 
 use super::accept::{ACCEPT_RETRY_DELAY, charge_socket, make_room, open};
 use super::bind_retry::{Transport, bind_listener};
@@ -77,7 +77,7 @@ impl ListenerStats {
 }
 
 /// Validates the settings of enabled listeners.
-pub(crate) fn validate_config(config: &Config) -> Result<(), String> {
+pub(crate) fn validate_config(config: &Config) -> Result<(), PlainError> {
     for section in config.tcp.iter().filter(|section| section.enabled) {
         precision(&section.precision)?;
     }
@@ -95,16 +95,16 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, String> {
+fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, PlainError> {
     match section.protocol.to_ascii_lowercase().as_str() {
         "tcp" => Ok(true),
         "udp" => Ok(false),
-        _ => Err(format!("unrecognized Graphite input protocol {}", section.protocol)),
+        _ => Err(format!("unrecognized Graphite input protocol {}", section.protocol).into()),
     }
 }
 
 /// Binds one socket per core for each enabled listener.
-pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
+pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, PlainError> {
     let mut core_sockets: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
     let mut bind = |address: &str, transport, section: Section| {
         let (sockets, _) = bind_listener(address, transport, cores)?;
@@ -137,7 +137,7 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, S
     Ok(core_sockets)
 }
 
-fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Settings, String> {
+fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Settings, PlainError> {
     let types = read_types_db(Path::new(&section.typesdb)).map_err(|error| {
         format!(
             "failed to read collectd.typesdb {}: {error}; set it to the path of collectd's types.db",
@@ -151,27 +151,26 @@ fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Se
     })
 }
 
-fn joins_multivalue(section: &tidemark_config::Collectd) -> Result<bool, String> {
+fn joins_multivalue(section: &tidemark_config::Collectd) -> Result<bool, PlainError> {
     match section.parse_multivalue_plugin.as_str() {
         "split" => Ok(false),
         "join" => Ok(true),
-        _ => Err("collectd.parse-multivalue-plugin must be \"split\" or \"join\"".to_owned()),
+        _ => Err("collectd.parse-multivalue-plugin must be \"split\" or \"join\"".into()),
     }
 }
 
-fn security_level(section: &tidemark_config::Collectd) -> Result<SecurityLevel, String> {
-    let invalid = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".to_owned();
+fn security_level(section: &tidemark_config::Collectd) -> Result<SecurityLevel, PlainError> {
+    let invalid = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".into();
     SecurityLevel::from_token(&section.security_level).ok_or_else(invalid)
 }
 
-fn security_policy(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, String> {
+fn security_policy(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, PlainError> {
     let level = security_level(section)?;
     let (users, exists) = match std::fs::read(&section.auth_file) {
         Ok(text) => (Users::parse(&text), true),
-        Err(error) => (Err(error.to_string()), error.kind() != ErrorKind::NotFound),
+        Err(error) => (Err(PlainError::new(&error)), error.kind() != ErrorKind::NotFound),
     };
-    let with_path = |error| format!("collectd.auth-file {}: {error}", section.auth_file);
-    match users.map_err(with_path) {
+    match users.context(format_args!("collectd.auth-file {}", section.auth_file)) {
         Ok(users) => Ok(SecurityPolicy { level, users }),
         Err(error) if level > SecurityLevel::None => Err(error),
         // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
@@ -200,7 +199,7 @@ fn read_types_db(path: &Path) -> std::io::Result<TypesDb> {
     Ok(types_db)
 }
 
-fn templates(section: &tidemark_config::Graphite) -> Result<Templates, String> {
+fn templates(section: &tidemark_config::Graphite) -> Result<Templates, PlainError> {
     Templates::new(&section.templates, &section.tags, &section.separator)
 }
 
@@ -214,7 +213,7 @@ pub(crate) struct Context<'a> {
 }
 
 /// Starts every enabled listener on this core.
-pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), String> {
+pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), PlainError> {
     sockets.0.into_iter().try_for_each(|(section, socket, creation)| match section {
         Section::Tcp(position) => start_tcp(context, position, socket),
         Section::Udp(position) => start_udp(context, position, socket, creation),
@@ -226,7 +225,7 @@ pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), S
     })
 }
 
-fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), PlainError> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.tcp[position];
     let certificates = context.certificates.clone();
@@ -264,7 +263,7 @@ fn start_udp(
     position: usize,
     socket: OwnedFd,
     creation: Creation,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.udp[position];
     let settings = batch::Settings {
@@ -310,7 +309,7 @@ fn start_graphite(
     position: usize,
     socket: OwnedFd,
     creation: Creation,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.graphite[position];
     let runtime = services.cores.runtime();
@@ -368,7 +367,7 @@ fn start_opentsdb(
     position: usize,
     socket: OwnedFd,
     creation: Creation,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.opentsdb[position];
     let certificates = context.certificates.clone();
@@ -431,7 +430,7 @@ fn start_collectd(
     socket: OwnedFd,
     creation: Creation,
     settings: collectd::Settings,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.collectd[position];
     let runtime = services.cores.runtime();
@@ -477,8 +476,8 @@ fn start_collectd(
     Ok(())
 }
 
-fn open_udp(socket: OwnedFd) -> Result<UdpSocket, String> {
-    UdpSocket::new(socket).map_err(|error| format!("failed to register a UDP socket: {error}"))
+fn open_udp(socket: OwnedFd) -> Result<UdpSocket, PlainError> {
+    UdpSocket::new(socket).context("failed to register a UDP socket")
 }
 
 fn batch_stats(counters: &BatchCounters) -> [(&'static str, u64); 3] {
@@ -490,8 +489,8 @@ fn batch_stats(counters: &BatchCounters) -> [(&'static str, u64); 3] {
 }
 
 /// Parses a configured consistency level. An empty string selects the default.
-fn consistency(level: &str) -> Result<Consistency, String> {
-    Consistency::from_token(level).ok_or_else(|| format!("unknown consistency-level {level:?}"))
+fn consistency(level: &str) -> Result<Consistency, PlainError> {
+    Consistency::from_token(level).ok_or_else(|| format!("unknown consistency-level {level:?}").into())
 }
 
 /// Creates a listener's database in the background if it is missing, because these protocols have no `CREATE
@@ -523,19 +522,20 @@ fn authenticator(services: &Rc<Services>, database: &str) -> login::Authenticato
         let (services, database) = (Rc::clone(&services), database.clone());
         Box::pin(async move {
             let result = services.credentials.check(&services.cores, &user, password).await;
-            match result.map_err(|error| error.to_string())? {
+            match result.map_err(PlainError::new)? {
                 user if user.is_authorized(Privilege::Write, &database) => Ok(()),
                 user => Err(format!(
                     "\"{}\" user is not authorized to write to database \"{database}\"",
                     user.name
-                )),
+                )
+                .into()),
             }
         })
     })
 }
 
-fn precision(token: &str) -> Result<Precision, String> {
-    Precision::from_token(token).ok_or_else(|| format!("invalid listener precision {token:?}"))
+fn precision(token: &str) -> Result<Precision, PlainError> {
+    Precision::from_token(token).ok_or_else(|| format!("invalid listener precision {token:?}").into())
 }
 
 /// Accepts connections until shutdown and serves each in its own task.
@@ -545,12 +545,11 @@ fn accept<F>(
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     shutdown: &Rc<Shutdown>,
     serve: impl Fn(BoxStream) -> F + 'static,
-) -> Result<(), String>
+) -> Result<(), PlainError>
 where
     F: Future<Output = std::io::Result<()>> + 'static,
 {
-    let listener = SocketListener::tcp(socket)
-        .map_err(|error| format!("failed to listen for input connections: {error}"))?;
+    let listener = SocketListener::tcp(socket).context("failed to listen for input connections")?;
     let runtime = services.cores.runtime().clone();
     let (task_runtime, serve, shutdown) = (runtime.clone(), Rc::new(serve), Rc::clone(shutdown));
     let connections = services.connections.clone();

@@ -36,7 +36,7 @@ use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::journal::JournalOptions;
-use tidemark_runtime::{allocator, headroom, host, steady_clock};
+use tidemark_runtime::{ErrorContext, PlainError, allocator, headroom, host, steady_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
@@ -84,7 +84,7 @@ pub struct RunOptions {
 }
 
 /// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
-pub fn run(options: &RunOptions) -> Result<(), String> {
+pub fn run(options: &RunOptions) -> Result<(), PlainError> {
     let effective = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
     let ignored_keys = effective.as_ref().map(EffectiveConfig::ignored_keys).unwrap_or_default();
     let variable_warnings = effective.as_ref().map(EffectiveConfig::variable_warnings).unwrap_or_default();
@@ -102,8 +102,8 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         bootstrap::offline::exit_with_parent();
     }
     let recent_warnings = RecentWarnings::default();
-    let log = process::log::start(&config.logging, recent_warnings.clone())
-        .map_err(|error| format!("failed to start logging: {error}"))?;
+    let log =
+        process::log::start(&config.logging, recent_warnings.clone()).context("failed to start logging")?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
     }
@@ -117,7 +117,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         );
     }
     validate_config(&config)?;
-    let signals = Signals::watch().map_err(|error| format!("failed to install signal handlers: {error}"))?;
+    let signals = Signals::watch().context("failed to install signal handlers")?;
     let pidfile = options.pidfile.as_deref().map(Pidfile::write).transpose()?;
     if let Some((version, invalid)) =
         time_zone::load_system_zones(std::env::var_os("ZONEINFO").map(PathBuf::from))
@@ -191,7 +191,7 @@ fn access_log(config: &Config) -> Option<LineWriter> {
 
 /// Validates the TLS and listener settings that do not depend on the host. `tidemarkd config` also calls
 /// this.
-pub fn validate_config(config: &Config) -> Result<(), String> {
+pub fn validate_config(config: &Config) -> Result<(), PlainError> {
     tls::validate_config(&config.tls)?;
     inputs::validate_config(config)
 }
@@ -230,7 +230,7 @@ impl Node<'_> {
         access_lines: Option<LogQueue>,
         access_log: Option<&LineWriter>,
         signals: Signals,
-    ) -> Result<(), String> {
+    ) -> Result<(), PlainError> {
         let cores = self.resources.cores;
         let config = self.config;
         let (certificates, node_certificate) = (Certificates::read(config)?, NodeCertificate::read(config)?);
@@ -337,7 +337,7 @@ impl Node<'_> {
             block_on(wait_for(&events, cores, expected_event))?;
         }
         for (core, thread) in threads.into_iter().enumerate() {
-            thread.join().map_err(|error| format!("core {core}: {error}"))?;
+            thread.join().context(format_args!("core {core}"))?;
         }
         Ok(())
     }
@@ -348,7 +348,7 @@ impl Node<'_> {
         sockets: Vec<Sockets>,
         barriers: Vec<StartupBarrier>,
         shared: SharedSetup,
-    ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, String> {
+    ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, PlainError> {
         let (config, cores) = (self.config, self.resources.cores);
         let subscriber_tls = tls::for_subscriber(config)?;
         let reserves = Reserves::create(&self.dirs.data, &self.dirs.meta, cores, |dir, error| {
@@ -461,21 +461,21 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
 }
 
 /// Waits until every core has reported `expected`. Returns an error if a core fails.
-async fn wait_for(events: &flume::Receiver<Event>, cores: usize, expected: Event) -> Result<(), String> {
+async fn wait_for(events: &flume::Receiver<Event>, cores: usize, expected: Event) -> Result<(), PlainError> {
     let mut pending_cores = cores;
     while pending_cores > 0 {
         match events.recv_async().await {
             Ok(Event::Failed(error)) => return Err(error),
             Ok(event) if event == expected => pending_cores -= 1,
             Ok(_) => {}
-            Err(_) => return Err("a core stopped unexpectedly".to_owned()),
+            Err(_) => return Err("a core stopped unexpectedly".into()),
         }
     }
     Ok(())
 }
 
 /// Waits until a core fails and returns its error.
-async fn wait_for_failure(events: &flume::Receiver<Event>) -> Result<(), String> {
+async fn wait_for_failure(events: &flume::Receiver<Event>) -> Result<(), PlainError> {
     wait_for(events, usize::MAX, Event::Closed).await
 }
 

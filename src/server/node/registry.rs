@@ -11,7 +11,7 @@ use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::ContainerId;
 use tidemark_net::pool::Pool;
 use tidemark_query::Reject;
-use tidemark_runtime::LocalFuture;
+use tidemark_runtime::{LocalFuture, PlainError};
 
 use super::inputs::ListenerStats;
 use super::process::recent_logs::RecentWarnings;
@@ -124,7 +124,7 @@ impl NodeServices for ServiceRegistry {
         database: String,
         name: String,
         time: i64,
-    ) -> LocalFuture<Result<(), String>> {
+    ) -> LocalFuture<Result<(), PlainError>> {
         let service = self.continuous_queries.get().cloned();
         Box::pin(async move {
             let not_running = || "continuous queries are not running on this node".to_owned();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidemark_config::{Config, socket_address};
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::Listener;
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use super::bind_retry::{Transport, bind_per_core};
 use super::bootstrap::join::BootstrapPeers;
@@ -44,17 +44,18 @@ pub(crate) fn bind(
     config: &Config,
     auth: &RpcAuth,
     cores: usize,
-) -> Result<(Vec<Option<OwnedFd>>, Option<SocketAddr>), String> {
+) -> Result<(Vec<Option<OwnedFd>>, Option<SocketAddr>), PlainError> {
     match bind_all(config, auth, cores) {
         Ok((sockets, address)) => Ok((sockets.into_iter().map(Some).collect(), Some(address))),
         Err(error) if !config.join.is_empty() => Err(format!(
             "cannot join the cluster: failed to listen on bind-address {}: {error}",
             config.bind_address
-        )),
+        )
+        .into()),
         Err(error) => {
             tracing::info!(
                 address = config.bind_address,
-                error,
+                error = error.to_string(),
                 "failed to bind the cluster RPC address; continuing without the RPC listener"
             );
             Ok(((0..cores).map(|_| None).collect(), None))
@@ -62,15 +63,13 @@ pub(crate) fn bind(
     }
 }
 
-fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedFd>, SocketAddr), String> {
-    let address = socket_address(&config.bind_address).map_err(|error| error.to_string())?;
+fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedFd>, SocketAddr), PlainError> {
+    let address = socket_address(&config.bind_address).map_err(PlainError::new)?;
     if auth.is_unauthenticated() && !address.ip().is_loopback() {
-        return Err(
-            "a non-loopback bind-address requires nodes.shared-secret or nodes.certificate".to_owned()
-        );
+        return Err("a non-loopback bind-address requires nodes.shared-secret or nodes.certificate".into());
     }
     let (sockets, address) =
-        bind_per_core(address, Transport::Tcp, cores, RPC_BIND_TIMEOUT).map_err(|error| error.to_string())?;
+        bind_per_core(address, Transport::Tcp, cores, RPC_BIND_TIMEOUT).map_err(PlainError::new)?;
     if auth.tls.is_none() && !address.ip().is_loopback() {
         tracing::warn!(
             %address,

@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 
 use tidemark_config::Config;
 use tidemark_net::socket::system;
+use tidemark_runtime::{ErrorContext, PlainError};
 
 use super::bind_retry::{BIND_TIMEOUT, Transport, bind_listener, wait_until_free};
 use super::early_datagrams::EarlyDatagrams;
@@ -23,7 +24,7 @@ pub(crate) struct Sockets {
 
 /// Binds every core's sockets and returns them with the HTTP address. They do not listen yet, so that during
 /// WAL replay clients are refused instead of left waiting.
-pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
+pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), PlainError> {
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut http_address = None;
     if config.http.enabled {
@@ -40,7 +41,7 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
         let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
         // Core 0 accepts connections and distributes them to the other cores.
         sockets[0].unix =
-            Some(socket.map_err(|error| format!("failed to bind Unix socket {}: {error}", path.display()))?);
+            Some(socket.context(format_args!("failed to bind Unix socket {}", path.display()))?);
     }
     let early_datagrams = EarlyDatagrams::default();
     for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {

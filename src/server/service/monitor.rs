@@ -8,6 +8,7 @@ use tidemark_config::Config;
 use tidemark_line_protocol::{Precision, format};
 use tidemark_meta::{Command, RetentionPolicySpec};
 use tidemark_model::Value;
+use tidemark_runtime::PlainError;
 
 use crate::cores::Cores;
 use crate::stats::{self, Statistic};
@@ -26,7 +27,7 @@ pub(crate) async fn run(cores: Cores, writer: Rc<Writer<WriteBackend>>, config: 
         if cores.refuse_if_draining().is_ok()
             && let Err(error) = store(&cores, &writer, &config, hostname.trim(), interval).await
         {
-            tracing::warn!(error, "failed to store statistics");
+            tracing::warn!(error = error.to_string(), "failed to store statistics");
         }
     }
 }
@@ -37,7 +38,7 @@ async fn store(
     config: &Config,
     hostname: &str,
     interval: Duration,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let database = &config.monitor.store_database;
     if cores.view().current().database(database).is_none() {
         let spec = RetentionPolicySpec {
@@ -47,7 +48,7 @@ async fn store(
             shard_group_duration: None,
         };
         let create = Command::CreateDatabase { name: database.clone(), spec: Some(spec), autocreate: true };
-        cores.propose(create).await.map_err(|error| error.to_string())?;
+        cores.propose(create).await.map_err(PlainError::new)?;
     }
     let now = cores.runtime().wall_ns();
     let mut statistics = stats::statistics(&stats::collect_core_stats(cores).await, config);
@@ -64,7 +65,7 @@ async fn store(
         unsigned: false,
         validate_keys: false,
     };
-    writer.write_lines(&request, &lines).await.map(|_| ()).map_err(|error| error.to_string())
+    writer.write_lines(&request, &lines).await.map(|_| ()).map_err(PlainError::new)
 }
 
 /// Formats each statistic that has values as one line of line protocol.

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use tidemark_runtime::PlainError;
+
 /// The header's value is a comma-separated list of hexadecimal cluster ids, oldest first.
 pub(crate) const FORWARDED_BY: &str = "x-tidemark-forwarded-by";
 
@@ -17,15 +19,16 @@ pub struct ForwardPath(Vec<u64>);
 
 impl ForwardPath {
     /// Parses the value of the header. Fails if it is malformed or lists too many clusters.
-    pub(crate) fn parse(value: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(value: &[u8]) -> Result<Self, PlainError> {
         let parse_id = |id| u64::from_str_radix(str::from_utf8(id).ok()?.trim(), 16).ok();
         let ids = value.split(|byte| *byte == b',').take(CLUSTERS_MAX + 1).map(parse_id);
         match ids.collect::<Option<Vec<u64>>>() {
             Some(ids) if ids.len() <= CLUSTERS_MAX => Ok(Self(ids)),
             Some(_) => {
-                Err(format!("subscriptions forwarded the write through more than {CLUSTERS_MAX} clusters"))
+                Err(format!("subscriptions forwarded the write through more than {CLUSTERS_MAX} clusters")
+                    .into())
             }
-            None => Err(format!("invalid {FORWARDED_BY} header")),
+            None => Err(format!("invalid {FORWARDED_BY} header").into()),
         }
     }
 

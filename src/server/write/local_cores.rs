@@ -9,6 +9,7 @@ use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};
+use tidemark_runtime::PlainError;
 
 use super::replicas::LocalReplica;
 use super::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest};
@@ -101,7 +102,7 @@ impl LocalReplica for LocalCores {
         nodes: &dyn Nodes,
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, String> {
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
         field_types::assign_types(&self.cores, nodes, group, requested).await
     }
 

@@ -68,7 +68,7 @@ fn decommission_is_refused_if_it_cannot_finish() {
         overview.reports.values_mut().for_each(|it| it.free_bytes = free_bytes);
         let sizes = overview.meta.shards_on(NodeId(3)).map(|(_, shard, _)| (shard.id, 100)).collect();
         let shortage = block_on(decommission::space::shortage_for(&overview, NodeId(3), &sizes));
-        decommission::check(&overview, NodeId(3)).err().or(shortage).unwrap_or_default()
+        decommission::check(&overview, NodeId(3)).err().map(String::from).or(shortage).unwrap_or_default()
     };
     assert!(refusal("uud", 2, None).contains("cluster remove db3"));
     assert!(refusal("ddu", 2, None).contains("no leader"));

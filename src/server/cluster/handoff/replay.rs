@@ -16,6 +16,7 @@ use tidemark_engine::data::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Replay;
 use tidemark_engine::wal::{Entry, decode_entries, encode_record};
+use tidemark_runtime::PlainError;
 
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
@@ -370,7 +371,7 @@ impl<D: Disk> HintQueues<D> {
         queue: &Queue<D>,
         node: NodeId,
         hints: &[(&Hint, u64)],
-    ) -> std::result::Result<Vec<ReplicaWriteResult>, String> {
+    ) -> std::result::Result<Vec<ReplicaWriteResult>, PlainError> {
         let (context, timeout) = (&self.0.context, self.0.limits.write_timeout);
         let send = async |parts: &[Part<'_>]| {
             let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerState};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::move_rate::{MoveRate, Rank};
 use super::transfer;
@@ -146,7 +146,7 @@ struct CopyLog {
 }
 
 impl CopyLog {
-    fn record(&mut self, ShardId(shard): ShardId, source: NodeId, result: &Result<u64, String>) {
+    fn record(&mut self, ShardId(shard): ShardId, source: NodeId, result: &Result<u64, PlainError>) {
         match result {
             Ok(bytes) => {
                 (self.copied, self.bytes) = (self.copied + 1, self.bytes + bytes);
@@ -157,6 +157,7 @@ impl CopyLog {
             Err(reason) => {
                 self.failed += 1;
                 if self.failed <= LOG_LINES_MAX {
+                    let reason = reason.to_string();
                     tracing::warn!(shard, %source, reason, "failed to copy a shard; will retry");
                 }
             }

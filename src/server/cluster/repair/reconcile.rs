@@ -11,7 +11,7 @@ use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::anti_entropy::AntiEntropy;
 use super::joins::{Joins, is_joining};
@@ -232,7 +232,11 @@ impl Reconciler {
         self.cores.runtime().spawn(Priority::Background, async move {
             let result = run_repair(&cores, &*nodes, &inbox, shard, repair).await;
             if let Err(reason) = &result {
-                tracing::warn!(shard = shard.shard.0, reason, "failed to repair a replica; will retry");
+                tracing::warn!(
+                    shard = shard.shard.0,
+                    reason = reason.to_string(),
+                    "failed to repair a replica; will retry"
+                );
             }
             inbox.repairs.borrow_mut().push((shard.shard, result.is_ok()));
             inbox.repair_finished.raise();
@@ -246,7 +250,7 @@ async fn run_repair(
     inbox: &Inbox,
     shard: ShardRef,
     repair: Repair,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let (source, cause) = match repair {
         Repair::CatchUp(source) => (source, None),
         Repair::Rebuild(source, cause) => (source, Some(cause)),
@@ -265,7 +269,7 @@ async fn run_repair(
             let (node, now) = (nodes.local_id(), cores.runtime().wall_ns());
             let command =
                 Command::ReportLoss { node, cause: LossCause::CorruptFile, shards: vec![shard.shard], now };
-            return cores.propose(command).await.map(drop).map_err(|error| error.to_string());
+            return cores.propose(command).await.map(drop).map_err(PlainError::new);
         }
         Repair::Salvage(donor) => {
             transfer::salvage(cores, nodes, shard, donor).await?;

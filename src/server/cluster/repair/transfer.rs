@@ -13,7 +13,7 @@ use tidemark_engine::data::replica_state::ReplicaState;
 use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::store::{Transfer, upload_id};
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{PlainError, Runtime};
 
 use super::move_rate::{MoveRate, Rank};
 use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
@@ -48,7 +48,7 @@ pub(super) async fn fetch(
     shard: ShardRef,
     source: NodeId,
     is_rebuild: bool,
-) -> Result<Installed, String> {
+) -> Result<Installed, PlainError> {
     fetch_from(SourceReplica::new(cores, nodes, shard, source)?, is_rebuild).await
 }
 
@@ -59,12 +59,12 @@ pub(super) async fn copy(
     shard: ShardRef,
     source: NodeId,
     rate: (&MoveRate, Rank),
-) -> Result<u64, String> {
+) -> Result<u64, PlainError> {
     let replica = SourceReplica { rate: Some(rate), ..SourceReplica::new(cores, nodes, shard, source)? };
     Ok(fetch_from(replica, true).await?.bytes)
 }
 
-async fn fetch_from(replica: SourceReplica<'_>, is_rebuild: bool) -> Result<Installed, String> {
+async fn fetch_from(replica: SourceReplica<'_>, is_rebuild: bool) -> Result<Installed, PlainError> {
     let fetch = async |before: ReplicaState| {
         let transfer = replica.export((!is_rebuild).then(|| before.clone())).await?;
         let installed = Installed {
@@ -83,13 +83,13 @@ pub(super) async fn merge(
     nodes: &dyn Nodes,
     shard: ShardRef,
     source: NodeId,
-) -> Result<bool, String> {
+) -> Result<bool, PlainError> {
     let replica = SourceReplica { may_be_corrupt: true, ..SourceReplica::new(cores, nodes, shard, source)? };
     let merge = async |before: ReplicaState| {
         let source = Box::new(replica.export(None).await?.manifest);
         replica.fetch_files(&source).await?;
         let union = replica.run_locally(FileRequest::Unite { shard, source }).await.and_then(|response| {
-            decode_exact::<Option<Transfer>>(&response).map_err(|malformed| malformed.0.to_owned())
+            decode_exact::<Option<Transfer>>(&response).map_err(|malformed| malformed.0.into())
         });
         if !matches!(union, Ok(Some(_))) {
             // Either one may have a corrupt file that it does not know about. Errors are ignored,
@@ -112,7 +112,7 @@ pub(super) async fn salvage(
     nodes: &dyn Nodes,
     shard: ShardRef,
     best: NodeId,
-) -> Result<(), String> {
+) -> Result<(), PlainError> {
     let meta = cores.view().current();
     let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
     let owners = info.into_iter().flat_map(|info| &info.owners).map(|owner| owner.node);
@@ -152,7 +152,12 @@ struct SourceReplica<'a> {
 }
 
 impl<'a> SourceReplica<'a> {
-    fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
+    fn new(
+        cores: &'a Cores,
+        nodes: &'a dyn Nodes,
+        shard: ShardRef,
+        node: NodeId,
+    ) -> Result<Self, PlainError> {
         let core = local_core(cores, shard.shard, shard.group).ok_or(REPLICA_GONE)?;
         Ok(Self {
             cores,
@@ -171,12 +176,12 @@ impl<'a> SourceReplica<'a> {
     /// the replica is removed.
     async fn repair<T>(
         &self,
-        work: impl AsyncFnOnce(ReplicaState) -> Result<T, String>,
-    ) -> Result<T, String> {
+        work: impl AsyncFnOnce(ReplicaState) -> Result<T, PlainError>,
+    ) -> Result<T, PlainError> {
         let before = self.run_locally(FileRequest::BeginRepair { shard: self.shard }).await?;
         let result = match decode_exact(&before) {
             Ok(before) => or(self.fail_when_removed(), work(before)).await,
-            Err(malformed) => Err(malformed.0.to_owned()),
+            Err(malformed) => Err(malformed.0.into()),
         };
         self.cores.copies().borrow_mut().remove(&self.shard.shard);
         let uploads = if result.is_ok() { Vec::new() } else { self.uploads.take() };
@@ -184,20 +189,20 @@ impl<'a> SourceReplica<'a> {
         result
     }
 
-    async fn fail_when_removed<T>(&self) -> Result<T, String> {
+    async fn fail_when_removed<T>(&self) -> Result<T, PlainError> {
         while local_core(self.cores, self.shard.shard, self.shard.group) == Some(self.core) {
             let next_index = self.cores.view().current().index + 1;
             self.cores.view().wait_for_index(next_index).await;
         }
-        Err(REPLICA_GONE.to_owned())
+        Err(REPLICA_GONE.into())
     }
 
-    async fn export(&self, receiver: Option<ReplicaState>) -> Result<Transfer, String> {
+    async fn export(&self, receiver: Option<ReplicaState>) -> Result<Transfer, PlainError> {
         let response = self.call(ShardFilesOp::Export(receiver, self.cores.runtime().random())).await?;
-        decode_prefix(&response).map_err(|malformed| malformed.0.to_owned())
+        decode_prefix(&response).map_err(|malformed| malformed.0.into())
     }
 
-    async fn install(&self, transfer: Transfer, before: ReplicaState) -> Result<(), String> {
+    async fn install(&self, transfer: Transfer, before: ReplicaState) -> Result<(), PlainError> {
         let (shard, transfer, before) = (self.shard, Box::new(transfer), Box::new(before));
         let request = FileRequest::InstallTransfer { shard, transfer, before };
         let installed = self.cores.run_file_request(self.core, request).await;
@@ -206,26 +211,26 @@ impl<'a> SourceReplica<'a> {
             // the next attempt repeats it.
             let _ = self.call(ShardFilesOp::Verify).await;
         }
-        installed.map(drop).map_err(|error| error.to_string())
+        installed.map(drop).map_err(PlainError::new)
     }
 
     /// Installs a transfer whose file was written locally, and is discarded if that fails.
-    async fn install_union(&self, union: Transfer, before: ReplicaState) -> Result<(), String> {
+    async fn install_union(&self, union: Transfer, before: ReplicaState) -> Result<(), PlainError> {
         self.uploads.borrow_mut().extend(union.manifest.files.iter().map(|file| file.id));
         self.install(union, before).await
     }
 
-    async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
+    async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, PlainError> {
         let response = call_owner(self.nodes, self.node, self.shard, op).await;
-        response.map_err(|failure| failure.message(self.cores))
+        response.map_err(|failure| failure.message(self.cores).into())
     }
 
-    async fn run_locally(&self, request: FileRequest) -> Result<Vec<u8>, String> {
-        self.cores.run_file_request(self.core, request).await.map_err(|error| error.to_string())
+    async fn run_locally(&self, request: FileRequest) -> Result<Vec<u8>, PlainError> {
+        self.cores.run_file_request(self.core, request).await.map_err(PlainError::new)
     }
 
     /// Fetches all files in a manifest and returns their total size in bytes.
-    async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, String> {
+    async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, PlainError> {
         let (shard, runtime) = (self.shard, self.cores.runtime());
         let needed: u64 = manifest.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
         self.check_free_space(needed).await?;
@@ -263,7 +268,7 @@ impl<'a> SourceReplica<'a> {
     }
 
     /// All transfers together may use half of the free space, which leaves the rest for client writes.
-    async fn check_free_space(&self, needed: u64) -> Result<(), String> {
+    async fn check_free_space(&self, needed: u64) -> Result<(), PlainError> {
         let free = self.run_locally(FileRequest::FreeSpace).await?;
         let free: u64 = decode_exact(&free).map_err(|malformed| malformed.0)?;
         let reserved =
@@ -273,7 +278,8 @@ impl<'a> SourceReplica<'a> {
                 "not enough disk space to copy shard {}: it needs {needed} bytes and running copies need \
                  {reserved}, more than half of the {free} bytes free",
                 self.shard.shard
-            ));
+            )
+            .into());
         }
         Ok(())
     }
@@ -285,7 +291,7 @@ impl<'a> SourceReplica<'a> {
         offset: u64,
         length: u64,
         started_ns: u64,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, PlainError> {
         let runtime = self.cores.runtime();
         match self.rate {
             Some((rate, rank)) => rate.acquire(runtime, rank, length).await,
@@ -306,7 +312,7 @@ impl<'a> SourceReplica<'a> {
         let mut bytes = chunk.map_err(|failure| failure.message(self.cores))?;
         if bytes.len() as u64 != length {
             let node = self.nodes.name(self.node);
-            return Err(format!("node {node} returned {} bytes instead of {length}", bytes.len()));
+            return Err(format!("node {node} returned {} bytes instead of {length}", bytes.len()).into());
         }
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         Ok(bytes)

@@ -23,7 +23,7 @@ use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryRe
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, PendingDelete, ShardGroupInfo};
 use tidemark_model::{FieldType, TimeRange};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
@@ -43,31 +43,31 @@ pub(crate) async fn assign_types(
     nodes: &dyn Nodes,
     group: ShardGroupId,
     mut fields: Fields,
-) -> Result<Fields, String> {
+) -> Result<Fields, PlainError> {
     let bytes_max = cores.memory().group_names;
     let register = async |fields, bytes_max| {
-        cores.register_fields_within(group, fields, bytes_max).await.map_err(|error| error.to_string())
+        cores.register_fields_within(group, fields, bytes_max).await.map_err(PlainError::new)
     };
     if cores.view().current().nodes.len() < 2 {
         return register(fields, bytes_max).await;
     }
     if !cores.cluster_progress().has_leader {
-        return Err("the node cannot reach a majority of the cluster".to_owned());
+        return Err("the node cannot reach a majority of the cluster".into());
     }
     cores.catch_up().await;
     let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
     let Some(info) = meta.live_group(group).filter(|info| info.type_authority == local_node) else {
-        return Err("another node now assigns field types for this shard group".to_owned());
+        return Err("another node now assigns field types for this shard group".into());
     };
     // During a delete, only some nodes have dropped the old types, so an assignment could restore them.
     if pending_type_resets(&meta, group, &fields).any(|delete| !delete.is_acknowledged) {
-        return Err("a delete of the measurement is in progress".to_owned());
+        return Err("a delete of the measurement is in progress".into());
     }
     // A node that has missed such a delete still has the old types.
     let outdated: Vec<_> =
         pending_type_resets(&meta, group, &fields).flat_map(|delete| &delete.remaining).collect();
     if outdated.contains(&&local_node) {
-        return Err("the node is still applying a delete that it missed".to_owned());
+        return Err("the node is still applying a delete that it missed".into());
     }
     let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
     let others: Vec<NodeId> = others
@@ -97,7 +97,7 @@ pub(crate) async fn assign_types(
         return Err(
             "the node has yet to confirm its field types after a rollback; retry, and start any node \
                     that is down"
-                .to_owned(),
+                .into(),
         );
     }
     let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));

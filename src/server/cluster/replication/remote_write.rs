@@ -33,6 +33,7 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::GroupIndex;
+use tidemark_runtime::PlainError;
 
 use super::field_types;
 use super::split::Response;
@@ -138,12 +139,12 @@ pub fn decode_write_results(
 pub(crate) fn write_results_from_rpc(
     response: Result<Vec<u8>, RpcError>,
     batches: usize,
-) -> Result<Vec<ReplicaWriteResult>, String> {
+) -> Result<Vec<ReplicaWriteResult>, PlainError> {
     match response {
         Ok(bytes) => decode_write_results(&bytes, batches)
-            .map_err(|Malformed(reason)| format!("malformed response: {reason}")),
+            .map_err(|Malformed(reason)| format!("malformed response: {reason}").into()),
         Err(error @ RpcError::TooLarge) => Ok(vec![ReplicaWriteResult::TooLarge(error.to_string()); batches]),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(PlainError::new(error)),
     }
 }
 
@@ -153,14 +154,14 @@ pub fn encode_fields_request(group: ShardGroupId, fields: Vec<FieldDefinition>) 
 }
 
 /// Decodes the assigned field types. Fails if the node rejected the request or the response is malformed.
-pub fn decode_fields_response(mut response: &[u8]) -> Result<Vec<FieldDefinition>, String> {
+pub fn decode_fields_response(mut response: &[u8]) -> Result<Vec<FieldDefinition>, PlainError> {
     if response.is_empty() {
-        return Err("the node is starting or shutting down".to_owned());
+        return Err("the node is starting or shutting down".into());
     }
-    let malformed = |Malformed(reason)| format!("malformed response: {reason}");
+    let malformed = |Malformed(reason)| PlainError::from(format!("malformed response: {reason}"));
     match take_byte(&mut response).map_err(malformed)? {
         0 => binary::decode_exact(response).map_err(malformed),
-        _ => Err(binary::decode_exact(response).map_err(malformed)?),
+        _ => Err(binary::decode_exact::<String>(response).map_err(malformed)?.into()),
     }
 }
 
@@ -238,7 +239,7 @@ impl ReplicaService {
         // The leading flag marks an error.
         Some(match self.assign_types(group, fields).await {
             Ok(assigned) => binary::encode(&(false, assigned)),
-            Err(reason) => binary::encode(&(true, reason)),
+            Err(reason) => binary::encode(&(true, reason.to_string())),
         })
     }
 
@@ -246,7 +247,7 @@ impl ReplicaService {
         &self,
         group: ShardGroupId,
         fields: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, String> {
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
         let local_node = NodeId(self.cores.node());
         let authority = || self.cores.view().current().live_group(group).map(|info| info.type_authority);
         self.wait_until(|| authority() == Some(local_node)).await;
@@ -255,9 +256,10 @@ impl ReplicaService {
                 field_types::assign_types(&self.cores, &*self.nodes, group, fields).await
             }
             Some(other) => {
-                Err(format!("node {} assigns the field types of this shard group", self.nodes.name(other)))
+                Err(format!("node {} assigns the field types of this shard group", self.nodes.name(other))
+                    .into())
             }
-            None => Err(format!("no shard group {group}")),
+            None => Err(format!("no shard group {group}").into()),
         }
     }
 
@@ -318,7 +320,7 @@ mod tests {
         let body = encode_fields_request(ShardGroupId(3), vec![field.clone()]);
         assert_eq!(binary::decode_exact(&body), Ok((ShardGroupId(3), vec![field.clone()])));
         assert_eq!(decode_fields_response(&[&[0], &body[1..]].concat()), Ok(vec![field]));
-        assert_eq!(decode_fields_response(&[1, 2, b'n', b'o']), Err("no".to_owned()));
+        assert_eq!(decode_fields_response(&[1, 2, b'n', b'o']), Err("no".into()));
         assert!(decode_fields_response(&[]).is_err());
     }
 

@@ -17,7 +17,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::TrafficClass;
 use tidemark_net::rpc::client::Client;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::client::NodeState;
 use super::handshake::Handshaker;
@@ -223,7 +223,7 @@ enum State {
 impl Link {
     /// Returns the connection, opening it if necessary. A low-latency connection fails immediately if the
     /// last attempt failed.
-    pub(crate) async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
+    pub(crate) async fn client(self: &Rc<Self>) -> Result<Rc<Client>, PlainError> {
         if self.traffic_class == TrafficClass::Bulk && matches!(&*self.state.borrow(), State::Failing(_)) {
             let seen = self.changed.count();
             self.open();
@@ -235,7 +235,7 @@ impl Link {
             }
             match &*self.state.borrow() {
                 State::Open(client) => return Ok(Rc::clone(client)),
-                State::Failing(reason) => return Err(reason.clone()),
+                State::Failing(reason) => return Err(reason.as_str().into()),
                 State::Idle | State::Dialing { .. } => {}
             }
             self.changed.wait_after(self.changed.count()).await;

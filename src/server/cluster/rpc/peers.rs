@@ -124,8 +124,8 @@ impl Inner {
         // A stream has no overall deadline, since `timeout` applies to each chunk.
         let timeout_ms = is_unary.then_some(timeout.as_millis() as u64);
         let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
-        let timed_out = || Err(format!("timed out connecting to the node after {timeout:?}"));
-        let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
+        let timed_out = || Err(format!("timed out connecting to the node after {timeout:?}").into());
+        let client = connected.unwrap_or_else(timed_out).map_err(|error| RpcError::NotSent(error.into()))?;
         let is_urgent = method.priority() == Priority::Control;
         let request = Request { method: method.number(), is_urgent, body, timeout_ms };
         Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)

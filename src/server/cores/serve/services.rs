@@ -4,7 +4,7 @@ use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
-use tidemark_runtime::LocalFuture;
+use tidemark_runtime::{LocalFuture, PlainError};
 
 use super::observer::WriteObserver;
 use crate::cores::request::{
@@ -51,7 +51,7 @@ pub trait NodeServices: 'static {
         database: String,
         name: String,
         time: i64,
-    ) -> LocalFuture<Result<(), String>>;
+    ) -> LocalFuture<Result<(), PlainError>>;
     /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
     /// before the restart are still loading.
     fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;

@@ -21,6 +21,7 @@ use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::Series;
+use tidemark_runtime::PlainError;
 
 use super::memory::{grow_query, query_claim, query_too_large};
 use super::rejects::senders;
@@ -271,9 +272,8 @@ enum NameMatcher {
 }
 
 impl NameMatcher {
-    fn new(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Self, String> {
-        let mut pattern =
-            || anchored(&matcher.value).compile_within(budget).map_err(|error| error.to_string());
+    fn new(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Self, PlainError> {
+        let mut pattern = || anchored(&matcher.value).compile_within(budget).map_err(PlainError::new);
         Ok(match kind {
             MatcherKind::Equal => Self::Text(matcher.value.clone(), true),
             MatcherKind::NotEqual => Self::Text(matcher.value.clone(), false),
@@ -297,7 +297,7 @@ fn to_select_statement(
     database: &str,
     policy: &str,
     budget: &mut MemoryBudget,
-) -> Result<(Statement, Vec<NameMatcher>), String> {
+) -> Result<(Statement, Vec<NameMatcher>), PlainError> {
     let regex_kinds = [MatcherKind::Matches as i32, MatcherKind::NotMatches as i32];
     let regexes = query.matchers.iter().filter(|matcher| regex_kinds.contains(&matcher.kind)).count();
     check_size(2 * query.matchers.len(), regexes).map_err(|_| {
@@ -342,12 +342,16 @@ fn to_select_statement(
     Ok((statement, name_matchers))
 }
 
-fn condition(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Expr, String> {
+fn condition(
+    matcher: &LabelMatcher,
+    kind: MatcherKind,
+    budget: &mut MemoryBudget,
+) -> Result<Expr, PlainError> {
     let tag = Expr::VarRef(VarRef { name: matcher.name.clone(), data_type: Some(DataType::Tag) });
     let text = || Expr::String(matcher.value.clone());
     let mut regex = || {
         let regex = anchored(&matcher.value);
-        regex.compile_within(budget).map(|_| Expr::Regex(regex)).map_err(|error| error.to_string())
+        regex.compile_within(budget).map(|_| Expr::Regex(regex)).map_err(PlainError::new)
     };
     Ok(match kind {
         MatcherKind::Equal => Expr::binary(BinaryOp::Equal, tag, text()),

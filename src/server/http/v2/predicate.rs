@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use tidemark_influxql::{quote_ident, quote_string};
+use tidemark_runtime::PlainError;
 
 /// Keys that do not name a tag in InfluxDB 2 or in InfluxQL.
 const UNSUPPORTED_KEYS: [&str; 8] = ["", "_field", "_value", "_name", "_start", "_stop", "_time", "time"];
@@ -20,15 +21,15 @@ pub(super) struct Predicate {
 }
 
 impl Predicate {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, PlainError> {
         let mut predicate = Self::default();
         for (key, value) in comparisons(text).ok_or(SYNTAX)? {
             if UNSUPPORTED_KEYS.iter().any(|name| key.eq_ignore_ascii_case(name)) {
-                return Err(format!("cannot delete by {key:?}; use _measurement and tags"));
+                return Err(format!("cannot delete by {key:?}; use _measurement and tags").into());
             } else if key != "_measurement" {
                 predicate.tags.push((key, value));
             } else if value.is_empty() || predicate.measurement.replace(value).is_some() {
-                return Err("_measurement must name exactly one measurement".to_owned());
+                return Err("_measurement must name exactly one measurement".into());
             }
         }
         Ok(predicate)

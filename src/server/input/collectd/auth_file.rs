@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, SystemTime};
 
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{PlainError, Runtime};
 
 use super::protection::Users;
 
@@ -50,7 +50,7 @@ impl AuthFile {
             if stamp.is_some() || last_stamp.is_some() {
                 tracing::warn!(
                     file = self.path,
-                    error,
+                    error = error.to_string(),
                     "failed to load the collectd auth file; signed and encrypted data will be rejected"
                 );
             }
@@ -60,13 +60,16 @@ impl AuthFile {
 }
 
 /// Reads and parses the file, unless its stamp equals `last_stamp`.
-fn read_if_changed(path: &str, last_stamp: Option<FileStamp>) -> Option<(FileStamp, Result<Users, String>)> {
+fn read_if_changed(
+    path: &str,
+    last_stamp: Option<FileStamp>,
+) -> Option<(FileStamp, Result<Users, PlainError>)> {
     let to_stamp = |meta: std::fs::Metadata| Some((meta.modified().ok()?, meta.len()));
     let stamp = std::fs::metadata(path).ok().and_then(to_stamp);
     if last_stamp == Some(stamp) {
         return None;
     }
-    let text = std::fs::read(path).map_err(|error| error.to_string());
+    let text = std::fs::read(path).map_err(PlainError::new);
     Some((stamp, text.and_then(|text| Users::parse(&text))))
 }
 
@@ -86,7 +89,7 @@ mod tests {
         assert!(users.is_ok() && read_if_changed(&path, Some(first_stamp)).is_none());
         std::fs::write(&path, "alice: w0nderl4nd\nbob\n").unwrap();
         let (second_stamp, users) = read_if_changed(&path, Some(first_stamp)).unwrap();
-        assert_eq!(users.err().as_deref(), Some("line 2 is not `user: password`"));
+        assert_eq!(users.err(), Some("line 2 is not `user: password`".into()));
         std::fs::remove_file(&path).unwrap();
         assert!(
             read_if_changed(&path, Some(second_stamp))

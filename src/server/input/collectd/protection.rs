@@ -19,6 +19,7 @@ use aes::Aes256;
 use ofb::Ofb;
 use ofb::cipher::{KeyIvInit, StreamCipher};
 use ring::{digest, hmac};
+use tidemark_runtime::PlainError;
 
 /// A collectd security level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +68,7 @@ impl Users {
     ///
     /// Fails if a line is malformed or the file has no users. The error gives the line number but not the
     /// content, which may include a password.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, PlainError> {
         let mut users = HashMap::new();
         for (at, line) in text.split(|byte| *byte == b'\n').enumerate() {
             let line = line.trim_ascii();
@@ -80,11 +81,11 @@ impl Users {
                 Some((user, password)) if !user.is_empty() && !password.is_empty() => {
                     users.insert(user.to_vec(), Keys::from_password(password));
                 }
-                _ => return Err(format!("line {} is not `user: password`", at + 1)),
+                _ => return Err(format!("line {} is not `user: password`", at + 1).into()),
             }
         }
         if users.is_empty() {
-            return Err("the file contains no users".to_owned());
+            return Err("the file contains no users".into());
         }
         Ok(Self(users))
     }
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     fn error(text: &str) -> String {
-        Users::parse(text.as_bytes()).err().unwrap_or_default()
+        Users::parse(text.as_bytes()).err().map(String::from).unwrap_or_default()
     }
 
     #[test]

@@ -12,6 +12,8 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_runtime::PlainError;
+
 /// One entry of the `templates` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Template {
@@ -62,13 +64,13 @@ fn parse_tags(text: &str) -> Option<Tags> {
 
 impl Templates {
     /// Parses the `templates`, `tags` and `separator` settings. The error is a message for the user.
-    pub(crate) fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, String> {
+    pub(crate) fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, PlainError> {
         let mut parsed: Vec<Template> = Vec::new();
         for (position, text) in templates.iter().enumerate() {
             let template = Template::parse(text)?;
             if parsed.iter().any(|existing| existing.filter == template.filter) {
                 let filter = template.filter.join(".");
-                return Err(format!("duplicate filter '{filter}' found at position: {position}"));
+                return Err(format!("duplicate filter '{filter}' found at position: {position}").into());
             }
             parsed.push(template);
         }
@@ -133,37 +135,38 @@ impl FilterNode {
 }
 
 impl Template {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, PlainError> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let (filter, template, tags) = match words[..] {
             [template] => ("", template, ""),
             [template, tags] if tags.contains('=') => ("", template, tags),
             [filter, template] => (filter, template, ""),
             [filter, template, tags] => (filter, template, tags),
-            _ => return Err(format!("invalid template format: '{text}'")),
+            _ => return Err(format!("invalid template format: '{text}'").into()),
         };
         let filter: Vec<String> = match filter {
             "" => Vec::new(),
             filter => filter.split('.').map(str::to_owned).collect(),
         };
         if filter.iter().any(String::is_empty) {
-            return Err(format!("filter contains blank section: {text}"));
+            return Err(format!("filter contains blank section: {text}").into());
         }
         if filter.iter().any(|part| part.contains('*') && part != "*") {
-            return Err(format!("invalid filter wildcard section: {text}"));
+            return Err(format!("invalid filter wildcard section: {text}").into());
         }
         let segments: Vec<String> = template.split('.').map(str::to_owned).collect();
         let count = |name: &str| segments.iter().filter(|part| *part == name).count();
         if count("measurement") == 0 && count("measurement*") == 0 {
-            return Err(format!("no measurement in template: '{text}'"));
+            return Err(format!("no measurement in template: '{text}'").into());
         }
         if count("field") + count("field*") > 1 {
-            return Err(format!("'field' can only be used once in each template: '{text}'"));
+            return Err(format!("'field' can only be used once in each template: '{text}'").into());
         }
         if count("field*") > 0 && count("measurement*") > 0 {
             return Err(format!(
                 "either 'field*' or 'measurement*' can be used in each template (but not both): '{text}'"
-            ));
+            )
+            .into());
         }
         let tags = match tags {
             "" => BTreeMap::new(),
@@ -205,7 +208,7 @@ impl Template {
 mod tests {
     use super::*;
 
-    fn templates(lines: &[&str]) -> Result<Templates, String> {
+    fn templates(lines: &[&str]) -> Result<Templates, PlainError> {
         let lines: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
         Templates::new(&lines, &["dc=x".to_owned()], "_")
     }
@@ -274,7 +277,8 @@ mod tests {
         }
         assert_eq!(
             templates(&["a.* measurement", "a.* measurement*"])
-                .expect_err("a duplicate filter must be rejected"),
+                .expect_err("a duplicate filter must be rejected")
+                .to_string(),
             "duplicate filter 'a.*' found at position: 1"
         );
     }

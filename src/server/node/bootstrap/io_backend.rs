@@ -4,9 +4,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidemark_config::Config;
 use tidemark_runtime::core_thread::CoreThread;
-use tidemark_runtime::glommio;
 use tidemark_runtime::host::{self, Host};
 use tidemark_runtime::{LocalFuture, Runtime, epoll};
+use tidemark_runtime::{PlainError, glommio};
 
 /// Creates a core's main task on that core.
 pub(crate) type CoreEntry = Box<dyn FnOnce(Runtime) -> LocalFuture<()> + Send>;
@@ -20,7 +20,7 @@ pub(crate) enum IoBackend {
 impl IoBackend {
     /// Applies `[engine] io`. With `"epoll"`, it makes no io_uring call, because some sandboxes kill a
     /// process that does.
-    pub(crate) fn select(config: &Config, host: &Host) -> Result<Self, String> {
+    pub(crate) fn select(config: &Config, host: &Host) -> Result<Self, PlainError> {
         if config.engine.io == "epoll" {
             return Ok(Self::Epoll);
         }
@@ -31,11 +31,11 @@ impl IoBackend {
         }
     }
 
-    fn fall_back(config: &Config, reason: &str) -> Result<Self, String> {
+    fn fall_back(config: &Config, reason: &PlainError) -> Result<Self, PlainError> {
         if config.engine.io == "io_uring" {
-            return Err(format!("{reason}. To run without io_uring, set [engine] io = \"auto\""));
+            return Err(format!("{reason}. To run without io_uring, set [engine] io = \"auto\"").into());
         }
-        tracing::info!(reason, "io_uring is unavailable; using epoll");
+        tracing::info!(reason = reason.to_string(), "io_uring is unavailable; using epoll");
         Ok(Self::Epoll)
     }
 
@@ -56,7 +56,7 @@ impl IoBackend {
         host: &Host,
         cpus: &[Option<usize>],
         entries: impl Iterator<Item = CoreEntry>,
-    ) -> Result<Vec<CoreThread<()>>, String> {
+    ) -> Result<Vec<CoreThread<()>>, PlainError> {
         let (backend, cores) = match self.start_idle_cores(host, cpus) {
             Err(reason) if self == Self::IoUring => {
                 let fallback = Self::fall_back(config, &reason)?;
@@ -77,7 +77,7 @@ impl IoBackend {
         self,
         host: &Host,
         cpus: &[Option<usize>],
-    ) -> Result<Vec<(CoreThread<()>, flume::Sender<CoreEntry>)>, String> {
+    ) -> Result<Vec<(CoreThread<()>, flume::Sender<CoreEntry>)>, PlainError> {
         let memlock = host.memlock_bytes as usize / cpus.len();
         let spawn = |(core, &cpu)| {
             let (sender, receiver) = flume::bounded::<CoreEntry>(1);
@@ -96,8 +96,8 @@ impl IoBackend {
         let started = spawned.into_iter().map(|(core, thread, sender)| {
             match thread.and_then(CoreThread::wait_until_started) {
                 Ok(thread) => Ok((thread, sender)),
-                Err(error) if self == Self::IoUring => Err(host::core_start_error(host, core, &error)),
-                Err(error) => Err(format!("failed to start core {core}: {error}")),
+                Err(error) if self == Self::IoUring => Err(host::core_start_error(host, core, &error).into()),
+                Err(error) => Err(format!("failed to start core {core}: {error}").into()),
             }
         });
         started.collect()

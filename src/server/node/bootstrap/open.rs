@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use tidemark_engine::disk::{Claim, Disk};
 use tidemark_meta::MetaStore;
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use super::join::{BootstrapPeers, NodeDescriptor, open_meta};
 use crate::cluster::meta::{ceiling, clock_sync};
@@ -45,8 +45,7 @@ pub async fn start<D: Disk>(
     descriptor: &NodeDescriptor,
     peers: Option<BootstrapPeers>,
     services: Rc<dyn NodeServices>,
-) -> Result<StartedCore<D>, String> {
-    let error_text = |error: tidemark_engine::Error| error.to_string();
+) -> Result<StartedCore<D>, PlainError> {
     let waiting_for = peers.as_ref().map(|peers| Rc::clone(&peers.waiting_for)).unwrap_or_default();
     let cluster_handles = peers
         .as_ref()
@@ -62,15 +61,15 @@ pub async fn start<D: Disk>(
     let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());
     let mut core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
         .await
-        .map_err(error_text)?;
+        .map_err(PlainError::new)?;
     if let Some(meta) = &meta {
-        losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
-        unconfirmed_writes::start(&core.cores, meta.clone(), &state_disk).await.map_err(error_text)?;
+        losses::report_recorded(&core.cores, &disks.data).await.map_err(PlainError::new)?;
+        unconfirmed_writes::start(&core.cores, meta.clone(), &state_disk).await.map_err(PlainError::new)?;
     }
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
     if let Some((nodes, meta_service)) = &cluster_handles {
-        let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
+        let saved = ceiling::load(&state_disk).await.map_err(PlainError::new)?;
         clock_sync::initialize(&core.cores, &**nodes, meta_service, saved, &waiting_for).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
         core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved).await;
@@ -87,6 +86,6 @@ pub async fn start<D: Disk>(
     {
         tracing::warn!(%error, "failed to clean up interrupted deletes; will retry at the next startup");
     }
-    core.barrier.wait(core.cores.this()).await.map_err(error_text)?;
+    core.barrier.wait(core.cores.this()).await.map_err(PlainError::new)?;
     Ok(StartedCore { core, meta })
 }

@@ -9,6 +9,7 @@ use tidemark_config::Config;
 use tidemark_engine::disk::file_system::{create_root, sync_dir};
 use tidemark_meta::directory_kind::{is_backup, is_data_directory};
 use tidemark_runtime::host::Host;
+use tidemark_runtime::{ErrorContext, PlainError};
 
 use super::io_backend::IoBackend;
 use super::wal_link::{claim_wal, link_wal, wal_ids};
@@ -33,7 +34,7 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn divide(config: &Config, host: &Host, io: IoBackend) -> Result<Self, String> {
+    pub(crate) fn divide(config: &Config, host: &Host, io: IoBackend) -> Result<Self, PlainError> {
         // Leave half of the memory for allocator overhead, stacks, socket buffers and the page cache.
         let memory = match config.engine.memory.0 {
             0 => host.memory_bytes / 2,
@@ -65,7 +66,8 @@ impl Resources {
                  [engine] cores or raise [engine] memory",
                 core_bytes >> 20,
                 CORE_BYTES_MIN >> 20
-            ));
+            )
+            .into());
         }
         let is_pinned = should_pin(config, cores, host.cpus.len())?;
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
@@ -75,11 +77,12 @@ impl Resources {
 }
 
 /// Returns whether to pin the cores to the first of the `cpus` CPUs that the process may run on.
-fn should_pin(config: &Config, cores: usize, cpus: usize) -> Result<bool, String> {
+fn should_pin(config: &Config, cores: usize, cpus: usize) -> Result<bool, PlainError> {
     match config.engine.pin_cores.as_str() {
         "always" if cores > cpus => Err(format!(
             "cannot pin {cores} cores to {cpus} CPUs; lower [engine] cores or change [engine] pin-cores"
-        )),
+        )
+        .into()),
         "always" => Ok(true),
         "never" => Ok(false),
         // With fewer cores, all servers on a machine would choose the same CPUs and leave the others idle.
@@ -95,7 +98,7 @@ pub(crate) struct Dirs {
 }
 
 impl Dirs {
-    pub(crate) fn open(config: &Config) -> Result<Self, String> {
+    pub(crate) fn open(config: &Config) -> Result<Self, PlainError> {
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
         reject_backup_dirs(config)?;
         reject_influxdb_dirs(&data, &meta)?;
@@ -109,12 +112,13 @@ impl Dirs {
         if !wal.as_os_str().is_empty() && *wal != link {
             create_durable_dir(wal)?;
             link_wal(&link, wal, is_new)?;
-            sync_dir(&data).map_err(|error| format!("cannot sync {}: {error}", data.display()))?;
+            sync_dir(&data).context(format_args!("cannot sync {}", data.display()))?;
         } else if let (Ok(target), false) = (fs::read_link(&link), link.exists()) {
             return Err(format!(
                 "the WAL directory {} does not exist; mount it, or set data.wal-dir to its new location",
                 target.display()
-            ));
+            )
+            .into());
         }
         claim_wal(&link)?;
         Ok(Self { data, meta, _lock: lock })
@@ -127,14 +131,15 @@ impl Dirs {
 }
 
 /// Creates a directory, and checks that its file system can make new files durable.
-fn create_durable_dir(dir: &Path) -> Result<(), String> {
+fn create_durable_dir(dir: &Path) -> Result<(), PlainError> {
     create_root(dir).and_then(|()| sync_dir(dir)).map_err(|error| match error.raw_os_error() {
         Some(libc::EINVAL) => format!(
             "the file system of {} cannot sync directories, so a crash could lose acknowledged writes; use \
              a local file system such as ext4 or XFS",
             dir.display()
-        ),
-        _ => format!("cannot create or open {}: {error}", dir.display()),
+        )
+        .into(),
+        _ => format!("cannot create or open {}: {error}", dir.display()).into(),
     })
 }
 
@@ -172,7 +177,7 @@ fn has_metadata(meta: &Path) -> bool {
 
 /// Fails if the directories hold InfluxDB data. The operator probably expects Tidemark to serve that data,
 /// but it must be imported first. Skips the check if Tidemark has already run there.
-fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
+fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), PlainError> {
     if has_metadata(meta) {
         return Ok(());
     }
@@ -190,13 +195,14 @@ fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
          meta.dir and data.dir to new directories, stop influxd, and import the data with \
          `tidemarkd import-influxdb DIR`",
         influxdb_path.display()
-    ))
+    )
+    .into())
 }
 
 /// Fails if a configured directory is a backup or is inside a backup's shard data, because a server would
 /// delete those shards. A directory that a server already uses is exempt: it looks like a backup only because
 /// one was written into it.
-fn reject_backup_dirs(config: &Config) -> Result<(), String> {
+fn reject_backup_dirs(config: &Config) -> Result<(), PlainError> {
     let (data, meta) = (&config.data.dir, &config.meta.dir);
     let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
     let is_data_in_use = has_metadata(meta) && is_data_directory(data);
@@ -214,7 +220,8 @@ fn reject_backup_dirs(config: &Config) -> Result<(), String> {
                 "{0} is a backup, which a server would modify: set {key} to another directory. To use the \
                  backup, run `tidemarkd restore {0}`",
                 backup.display()
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -255,34 +262,34 @@ fn influxdb_shard(data: &Path, extension: &str) -> Option<PathBuf> {
 }
 
 /// Locks the directory, because two servers using it would corrupt it.
-fn lock(dir: &Path) -> Result<fs::File, String> {
+fn lock(dir: &Path) -> Result<fs::File, PlainError> {
     let path = dir.join("lock");
     let open_error = |error: io::Error| format!("cannot open {}: {error}", path.display());
     let file =
         fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(open_error)?;
     // SAFETY: the descriptor is open as long as `file`.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        return Err(format!("{} is in use by another process", dir.display()));
+        return Err(format!("{} is in use by another process", dir.display()).into());
     }
     Ok(file)
 }
 
 /// Resolves a Unix group name or number to its ID. Returns `None` for an empty string.
-pub(crate) fn group_id(group: &str) -> Result<Option<u32>, String> {
+pub(crate) fn group_id(group: &str) -> Result<Option<u32>, PlainError> {
     if group.is_empty() {
         return Ok(None);
     }
     if let Ok(id) = group.parse() {
         return Ok(Some(id));
     }
-    let groups =
-        fs::read_to_string("/etc/group").map_err(|error| format!("failed to read /etc/group: {error}"))?;
+    let groups = fs::read_to_string("/etc/group").context("failed to read /etc/group")?;
     let ids = groups.lines().filter_map(|line| {
         let mut parts = line.split(':');
         (parts.next()? == group).then(|| parts.nth(1)?.parse().ok())?
     });
     ids.map(Some).next().ok_or_else(|| {
         format!("http.unix-socket-group: group {group} not found in /etc/group; use its numeric ID instead")
+            .into()
     })
 }
 
@@ -341,7 +348,7 @@ mod tests {
             &host(8, 16 << 30),
             IoBackend::IoUring,
         );
-        assert!(result.unwrap_err().contains("[engine] cores"));
+        assert!(result.unwrap_err().to_string().contains("[engine] cores"));
     }
 
     #[test]
@@ -365,11 +372,17 @@ mod tests {
         assert!(
             reject_influxdb_dirs(&data, &meta)
                 .unwrap_err()
+                .to_string()
                 .contains("telegraf/autogen/3 belongs to an InfluxDB")
         );
         fs::create_dir_all(&meta).unwrap();
         fs::write(meta.join("meta.db"), "").unwrap();
-        assert!(reject_influxdb_dirs(&data, &meta).unwrap_err().contains("meta.db belongs to an InfluxDB"));
+        assert!(
+            reject_influxdb_dirs(&data, &meta)
+                .unwrap_err()
+                .to_string()
+                .contains("meta.db belongs to an InfluxDB")
+        );
         // An earlier Tidemark version has already run in this directory.
         fs::create_dir_all(meta.join("journal")).unwrap();
         assert_eq!(reject_influxdb_dirs(&data, &meta), Ok(()));
@@ -398,7 +411,7 @@ mod tests {
     fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let held = lock(dir.path()).unwrap();
-        assert!(lock(dir.path()).unwrap_err().contains("in use by another process"));
+        assert!(lock(dir.path()).unwrap_err().to_string().contains("in use by another process"));
         drop(held);
         assert!(lock(dir.path()).is_ok());
     }

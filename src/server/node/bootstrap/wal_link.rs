@@ -11,6 +11,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use tidemark_runtime::{ErrorContext, PlainError};
+
 /// The stamp's file name in the data directory, and in the WAL directory.
 const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
@@ -37,10 +39,10 @@ pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
 /// Points `link` at the directory `wal`. An existing link is changed only if the WAL was moved or copied
 /// there, since the server would otherwise start without acknowledged writes. `is_new` means that the node
 /// has no data yet.
-pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
+pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), PlainError> {
     let with_path = |error: io::Error| format!("cannot update the WAL link {}: {error}", link.display());
-    let wal = fs::canonicalize(wal)
-        .map_err(|error| format!("cannot resolve WAL directory {}: {error}", wal.display()))?;
+    let wal =
+        fs::canonicalize(wal).context(format_args!("cannot resolve WAL directory {}", wal.display()))?;
     if fs::canonicalize(link).is_ok_and(|target| target == wal) {
         // The startup decision table handles a WAL directory that is empty.
         return Ok(());
@@ -68,11 +70,12 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
                  the previous setting{advice}",
                 wal.display(),
                 previous_wal.display()
-            ));
+            )
+            .into());
         }
         if is_link { fs::remove_file(link) } else { remove_vacated_dir(link) }.map_err(with_path)?;
     }
-    std::os::unix::fs::symlink(&wal, link).map_err(with_path)
+    std::os::unix::fs::symlink(&wal, link).map_err(|error| with_path(error).into())
 }
 
 /// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label, which the
@@ -128,7 +131,7 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
 
 /// Stamps the linked WAL for this run. Fails if another data directory still uses it, because this server
 /// would delete segments that the other one needs.
-pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
+pub(crate) fn claim_wal(link: &Path) -> Result<(), PlainError> {
     if !link.is_symlink() {
         return Ok(());
     }
@@ -144,7 +147,8 @@ pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
             fs::canonicalize(link).map_err(describe)?.display(),
             owner.display(),
             owner.join("wal").display()
-        ));
+        )
+        .into());
     }
     // Only warn, because the server must be able to start on a full disk so that the operator can drop data.
     if let Err(error) = write_stamps(&data, link) {
@@ -190,7 +194,7 @@ mod tests {
             fs::create_dir_all(path(name)).unwrap();
         }
         // Move the WAL from the data directory to another disk.
-        assert!(link_wal(&link, &path("new"), false).unwrap_err().contains("move its contents"));
+        assert!(link_wal(&link, &path("new"), false).unwrap_err().to_string().contains("move its contents"));
         fs::rename(link.join("0"), path("new/0")).unwrap();
         link_wal(&link, &path("new"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
@@ -202,7 +206,7 @@ mod tests {
         // An unmounted disk must not be mistaken for an empty WAL.
         fs::rename(path("old"), path("unmounted")).unwrap();
         fs::create_dir(path("new")).unwrap();
-        assert!(link_wal(&link, &path("new"), false).unwrap_err().contains("move its contents"));
+        assert!(link_wal(&link, &path("new"), false).unwrap_err().to_string().contains("move its contents"));
     }
 
     #[test]
@@ -215,7 +219,12 @@ mod tests {
         }
         link_wal(&path("wal"), &path("original"), true).unwrap();
         for name in ["older", "other"] {
-            assert!(link_wal(&path("wal"), &path(name), false).unwrap_err().contains("remove the link"));
+            assert!(
+                link_wal(&path("wal"), &path(name), false)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("remove the link")
+            );
         }
         link_wal(&path("wal"), &path("copy"), false).unwrap();
     }

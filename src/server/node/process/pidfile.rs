@@ -6,6 +6,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use tidemark_runtime::PlainError;
+
 /// Longer than any process ID with its line ending.
 const PID_BYTES_MAX: u64 = 16;
 
@@ -18,7 +20,7 @@ pub(crate) struct Pidfile {
 impl Pidfile {
     /// Writes the PID file, replacing a stale one. Fails if a running server holds it, if it is a symbolic
     /// link, or if it contains anything but a process ID.
-    pub(crate) fn write(path: &Path) -> Result<Self, String> {
+    pub(crate) fn write(path: &Path) -> Result<Self, PlainError> {
         let with_path = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(with_path)?;
@@ -26,21 +28,21 @@ impl Pidfile {
         let not_pidfile_error =
             || format!("{} exists and is not a pid file; choose another path", path.display());
         if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(not_pidfile_error());
+            return Err(not_pidfile_error().into());
         }
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).read(true).write(true).custom_flags(libc::O_NOFOLLOW);
         let mut file = options.open(path).map_err(with_path)?;
         // SAFETY: the descriptor is open as long as `file`.
         if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-            return Err(format!("the pid file {} is locked by a running server", path.display()));
+            return Err(format!("the pid file {} is locked by a running server", path.display()).into());
         }
         let mut content = Vec::new();
         let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(with_path)?;
         // The file is not synced, so a power failure can leave zeros in place of the digits.
         let is_pid = content.trim_ascii().iter().all(|&byte| byte.is_ascii_digit() || byte == 0);
         if length as u64 == PID_BYTES_MAX || !is_pid {
-            return Err(not_pidfile_error());
+            return Err(not_pidfile_error().into());
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(with_path)?;
         match file.write_all(std::process::id().to_string().as_bytes()) {
@@ -73,7 +75,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/pid");
         let first = Pidfile::write(&path).unwrap();
-        assert!(Pidfile::write(&path).is_err_and(|error| error.contains("is locked by a running server")));
+        assert!(
+            Pidfile::write(&path)
+                .is_err_and(|error| error.to_string().contains("is locked by a running server"))
+        );
         assert_eq!(fs::read_to_string(&path).unwrap(), std::process::id().to_string());
         drop(first);
         assert!(!path.exists());

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_config::Config;
+use tidemark_runtime::PlainError;
 
 use super::TlsPolicy;
 
@@ -23,7 +24,7 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    pub(crate) fn read(config: &Config) -> Result<Self, String> {
+    pub(crate) fn read(config: &Config) -> Result<Self, PlainError> {
         let (policy, http) = (TlsPolicy::new(&config.tls)?, &config.http);
         let read = |is_enabled: bool, name: &str, certificate: &Path, key: &Path| {
             is_enabled.then(|| policy.server(name, certificate, key)).transpose()

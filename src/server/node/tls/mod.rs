@@ -11,6 +11,7 @@ use rustls::SupportedProtocolVersion;
 use rustls::crypto::CryptoProvider;
 use rustls::version::{TLS12, TLS13};
 use tidemark_config::{Config, Tls};
+use tidemark_runtime::{ErrorContext, PlainError};
 use tidemark_trust::Trust;
 
 /// The validated `[tls]` settings.
@@ -20,12 +21,12 @@ struct TlsPolicy {
 }
 
 /// Rejects unsupported TLS versions and ciphers.
-pub(crate) fn validate_config(tls: &Tls) -> Result<(), String> {
+pub(crate) fn validate_config(tls: &Tls) -> Result<(), PlainError> {
     TlsPolicy::new(tls).map(drop)
 }
 
 /// Returns the client TLS configuration for subscriptions, if they are enabled.
-pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, PlainError> {
     let section = &config.subscriber;
     section
         .enabled
@@ -34,13 +35,13 @@ pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::Clien
 }
 
 impl TlsPolicy {
-    fn new(tls: &Tls) -> Result<Self, String> {
+    fn new(tls: &Tls) -> Result<Self, PlainError> {
         let min = parse_minor_version(&tls.min_version, "min-version")?.unwrap_or(2);
         let max = parse_minor_version(&tls.max_version, "max-version")?.unwrap_or(3);
         let versions: Vec<_> =
             [(2, &TLS12), (3, &TLS13)].iter().filter(|(n, _)| (min..=max).contains(n)).map(|v| v.1).collect();
         if versions.is_empty() {
-            return Err("tls.min-version is above tls.max-version".to_owned());
+            return Err("tls.min-version is above tls.max-version".into());
         }
         let mut provider = rustls::crypto::ring::default_provider();
         if !tls.ciphers.is_empty() {
@@ -51,7 +52,8 @@ impl TlsPolicy {
                     return Err(format!(
                         "tls.ciphers: {cipher} is not supported; supported ciphers are {}",
                         supported.join(", ")
-                    ));
+                    )
+                    .into());
                 }
             }
             // TLS 1.3 suites are not configurable, as in InfluxDB.
@@ -65,20 +67,20 @@ impl TlsPolicy {
 
     /// Builds a client configuration that trusts `ca_certs`, or the system CAs if it is empty. `skip_verify`
     /// disables certificate verification.
-    fn client(&self, ca_certs: &str, skip_verify: bool) -> Result<Arc<rustls::ClientConfig>, String> {
+    fn client(&self, ca_certs: &str, skip_verify: bool) -> Result<Arc<rustls::ClientConfig>, PlainError> {
         let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
-            .map_err(|error| error.to_string())?;
+            .map_err(PlainError::new)?;
         if skip_verify {
             return Ok(Trust::insecure().configure(builder));
         }
         if ca_certs.is_empty() {
             return Ok(Trust::system_and_named().configure(builder));
         }
-        let with_key = |message: String| format!("subscriber.ca-certs {message}");
+        let with_key = |error: PlainError| PlainError::from(format!("subscriber.ca-certs {error}"));
         let trust = Trust::only(pem::certificates(Path::new(ca_certs)).map_err(with_key)?);
         if trust.is_empty() {
-            return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found")));
+            return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found").into()));
         }
         Ok(trust.configure(builder))
     }
@@ -90,26 +92,24 @@ impl TlsPolicy {
         name: &str,
         certificate: &Path,
         key: &Path,
-    ) -> Result<Arc<rustls::ServerConfig>, String> {
+    ) -> Result<Arc<rustls::ServerConfig>, PlainError> {
         let identity = pem::read(&self.provider, certificate, key);
-        let identity = identity.map_err(|error| format!("{name}: {error}"))?;
+        let identity = identity.context(name)?;
         rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
             .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(identity)))
             .map(Arc::new)
-            .map_err(|error| {
-                format!("failed to configure TLS with certificate {}: {error}", certificate.display())
-            })
+            .context(format_args!("failed to configure TLS with certificate {}", certificate.display()))
     }
 }
 
 /// Parses a TLS version into its minor number (2 for `tls1.2`). Older versions are unsupported.
-fn parse_minor_version(text: &str, key: &str) -> Result<Option<u8>, String> {
+fn parse_minor_version(text: &str, key: &str) -> Result<Option<u8>, PlainError> {
     match text.to_ascii_lowercase().as_str() {
         "" => Ok(None),
         "tls1.2" => Ok(Some(2)),
         "tls1.3" => Ok(Some(3)),
-        _ => Err(format!("tls.{key} must be \"tls1.2\" or \"tls1.3\", got {text:?}")),
+        _ => Err(format!("tls.{key} must be \"tls1.2\" or \"tls1.3\", got {text:?}").into()),
     }
 }
 
@@ -125,7 +125,7 @@ fn is_same_cipher(supported: &str, configured: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn policy(ciphers: &[&str], min: &str, max: &str) -> Result<TlsPolicy, String> {
+    fn policy(ciphers: &[&str], min: &str, max: &str) -> Result<TlsPolicy, PlainError> {
         let ciphers = ciphers.iter().map(|&cipher| cipher.to_owned()).collect();
         TlsPolicy::new(&Tls { ciphers, min_version: min.to_owned(), max_version: max.to_owned() })
     }

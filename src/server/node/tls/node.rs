@@ -9,6 +9,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use tidemark_config::Config;
+use tidemark_runtime::{ErrorContext, PlainError};
 
 use super::{TlsPolicy, pem};
 use crate::cluster::NodeTls;
@@ -26,7 +27,7 @@ pub(crate) struct NodeCertificate {
 
 impl NodeCertificate {
     /// Reads the files. Returns `None` if no certificate is configured.
-    pub(crate) fn read(config: &Config) -> Result<Option<Self>, String> {
+    pub(crate) fn read(config: &Config) -> Result<Option<Self>, PlainError> {
         let (path, key, ca) = (&config.nodes.certificate, &config.nodes.private_key, &config.nodes.ca);
         if path.as_os_str().is_empty() {
             return Ok(None);
@@ -34,7 +35,7 @@ impl NodeCertificate {
         let TlsPolicy { provider, versions } = TlsPolicy::new(&config.tls)?;
         let mut trusted = rustls::RootCertStore::empty();
         if trusted.add_parsable_certificates(pem::certificates(ca)?).0 == 0 {
-            return Err(format!("{}: no certificate", ca.display()));
+            return Err(format!("{}: no certificate", ca.display()).into());
         }
         let trusted = Arc::new(trusted);
         let with_ca =
@@ -68,17 +69,18 @@ impl NodeCertificate {
 
     /// Checks that a peer with the same CA accepts the certificate from a client, and from the server at
     /// `address`.
-    pub(crate) fn verify(&self, address: &str) -> Result<(), String> {
+    pub(crate) fn verify(&self, address: &str) -> Result<(), PlainError> {
         let name = ServerName::try_from(host_of(address))
-            .map_err(|error| format!("no certificate can be valid for {address}: {error}"))?;
+            .context(format_args!("no certificate can be valid for {address}"))?;
         let (own, intermediates, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
         let verified = self
             .server_verifier
             .verify_server_cert(own, intermediates, &name, &[], now)
             .and_then(|_| self.client_verifier.verify_client_cert(own, intermediates, now));
-        verified.map(drop).map_err(|error| {
-            format!("{} is not valid for a node at {address} under nodes.ca: {error}", self.path.display())
-        })
+        verified.map(drop).context(format_args!(
+            "{} is not valid for a node at {address} under nodes.ca",
+            self.path.display()
+        ))
     }
 }
 

@@ -9,13 +9,14 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tidemark_runtime::{ErrorContext, PlainError};
 
 /// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
 pub(crate) fn read(
     provider: &CryptoProvider,
     certificate: &Path,
     key: &Path,
-) -> Result<SingleCertAndKey, String> {
+) -> Result<SingleCertAndKey, PlainError> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     let chain = certificates(certificate)?;
     let private = private_key(key)?;
@@ -28,13 +29,15 @@ pub(crate) fn read(
     // Compare the keys here, because rustls's own check rejects X.509 v1 certificates that clients accept.
     let public = key.public_key();
     if public.is_some_and(|public| !contains(&chain[0], &public)) {
-        return Err(format!("{}: the certificate does not match the private key", certificate.display()));
+        return Err(
+            format!("{}: the certificate does not match the private key", certificate.display()).into()
+        );
     }
     Ok(CertifiedKey::new(chain, key).into())
 }
 
 /// Returns the first private key in a PEM file.
-pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, PlainError> {
     let text = read_file(file)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let cause = match error {
@@ -44,7 +47,7 @@ pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String>
             pem::Error::NoItemsFound => "no private key found".to_owned(),
             error => describe(&error),
         };
-        format!("{}: {cause}", file.display())
+        format!("{}: {cause}", file.display()).into()
     })
 }
 
@@ -59,8 +62,8 @@ fn describe(error: &pem::Error) -> String {
 }
 
 /// Returns all certificates in a PEM file. Fails if there are none.
-pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let with_path = |message: &str| format!("{}: {message}", file.display());
+pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, PlainError> {
+    let with_path = |message: &str| PlainError::from(format!("{}: {message}", file.display()));
     let text = read_file(file)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match parsed {
@@ -72,10 +75,10 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-fn read_file(file: &Path) -> Result<Vec<u8>, String> {
+fn read_file(file: &Path) -> Result<Vec<u8>, PlainError> {
     match file.as_os_str().is_empty() {
-        true => Err("TLS is enabled but no certificate is configured".to_owned()),
-        false => fs::read(file).map_err(|error| format!("{}: {error}", file.display())),
+        true => Err("TLS is enabled but no certificate is configured".into()),
+        false => fs::read(file).context(file.display()),
     }
 }
 
@@ -130,7 +133,7 @@ VA==
         let actual = read(&rustls::crypto::ring::default_provider(), &certificate_path, key_path);
         match (actual, expected) {
             (Ok(_), Ok(())) => {}
-            (Err(error), Err(expected)) => assert!(error.contains(expected), "{error}"),
+            (Err(error), Err(expected)) => assert!(error.to_string().contains(expected), "{error}"),
             (actual, expected) => panic!("got error {:?}, expected {expected:?}", actual.err()),
         }
     }

@@ -24,6 +24,7 @@ use tidemark_meta::{ClusterMeta, ContinuousQueryRun, ExistingResults, RestoredQu
 use tidemark_model::TimeRange;
 use tidemark_query::check_continuous_query;
 use tidemark_query::window::{MAX_TIME, MIN_TIME};
+use tidemark_runtime::PlainError;
 
 use super::progress::Progress;
 use super::schedule::Definition;
@@ -38,8 +39,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Checks a query as `CREATE CONTINUOUS QUERY` does, and gives it its canonical text. Unlike that statement,
 /// it accepts absent retention policies, because the source may have had such a query.
-pub(crate) fn validate(restored: &mut RestoredQuery, meta: &ClusterMeta, now: i64) -> Result<(), String> {
-    let statement = parse_statement(&restored.query).map_err(|error| error.to_string())?;
+pub(crate) fn validate(restored: &mut RestoredQuery, meta: &ClusterMeta, now: i64) -> Result<(), PlainError> {
+    let statement = parse_statement(&restored.query).map_err(PlainError::new)?;
     let context = RequestContext { database: restored.database.clone(), ..RequestContext::default() };
     let mut create = match context.resolve(statement).statement().clone() {
         Statement::CreateContinuousQuery(it)
@@ -47,9 +48,9 @@ pub(crate) fn validate(restored: &mut RestoredQuery, meta: &ClusterMeta, now: i6
         {
             it
         }
-        _ => return Err("its text does not create this continuous query".to_owned()),
+        _ => return Err("its text does not create this continuous query".into()),
     };
-    check_continuous_query(&create.select, now).map_err(|error| error.to_string())?;
+    check_continuous_query(&create.select, now).map_err(PlainError::new)?;
     let _ = normalize::pin_policies(&mut create.select, meta);
     restored.query = Statement::CreateContinuousQuery(create).to_string();
     Ok(())

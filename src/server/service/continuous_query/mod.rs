@@ -47,7 +47,7 @@ use std::time::Duration;
 use tidemark_engine::data::{DatabaseId, NodeId};
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
 use tidemark_model::TimeRange;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use crate::cores::service_problems::{RaisedProblem, ServiceProblem};
 use crate::cores::{Cores, Now, counters};
@@ -82,7 +82,7 @@ pub(crate) struct RunRequest {
     pub name: String,
     /// The windows of a run at this time are computed. It is in nanoseconds.
     pub time: i64,
-    pub reply: flume::Sender<Result<(), String>>,
+    pub reply: flume::Sender<Result<(), PlainError>>,
 }
 
 impl RunRequest {
@@ -104,7 +104,7 @@ pub(crate) struct Settings {
 pub(crate) async fn reject_requests(requests: flume::Receiver<Request>) {
     while let Ok(request) = requests.recv_async().await {
         if let Request::Run(request) = request {
-            let _ = request.reply.send(Err("continuous queries run only on the leader".to_owned()));
+            let _ = request.reply.send(Err("continuous queries run only on the leader".into()));
         }
     }
 }
@@ -248,10 +248,10 @@ impl Service {
     }
 
     /// Runs the queries that match `request`, even if they are not due. Their schedules do not change.
-    async fn run_now(&mut self, request: &RunRequest) -> Result<(), String> {
+    async fn run_now(&mut self, request: &RunRequest) -> Result<(), PlainError> {
         let meta = self.cores.view().current();
         if !request.database.is_empty() && meta.database(&request.database).is_none() {
-            return Err(format!("database not found: {}", request.database));
+            return Err(format!("database not found: {}", request.database).into());
         }
         self.run_round(self.cores.likely_time(), Some(request)).await;
         Ok(())
@@ -335,6 +335,7 @@ impl Service {
                         progress.catch_up.take_if(|_| !requested.contains_key(&key));
                         progress.pass = Pass::default();
                         // Report the error once, not in every round.
+                        let error = error.to_string();
                         if progress.error != error {
                             self.record_failure(&key, &database.name, error);
                         }

@@ -217,7 +217,7 @@ impl Service {
         let end = Some(end).filter(|end| *end < job.definition.written_by(range).end);
         let kept =
             (!kept.is_empty() || end.is_some()).then(|| KeptWindows::new(kept.as_slice().to_vec(), end));
-        let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
+        let statement = job.definition.select_over(range, now)?;
         let context = RequestContext {
             database: job.database.clone(),
             needs_current_replicas,

@@ -20,7 +20,9 @@ use tidemark_meta::{ClusterMeta, ContinuousQueryInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::compile::compile;
 use tidemark_query::compile::condition::{self, TimeContext};
+use tidemark_query::error::QueryError;
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
+use tidemark_runtime::PlainError;
 
 use tidemark_query::window_history::{History, forecast_windows};
 
@@ -74,18 +76,18 @@ impl QualifiedMeasurement {
 
 impl Definition {
     /// Parses a stored query. Offsets that use `now()` are resolved against `now`, in nanoseconds.
-    pub(crate) fn parse(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
-        let statement = parse_statement(&info.query).map_err(|error| error.to_string())?;
+    pub(crate) fn parse(info: &ContinuousQueryInfo, now: i64) -> Result<Self, PlainError> {
+        let statement = parse_statement(&info.query).map_err(PlainError::new)?;
         let Statement::CreateContinuousQuery(create) = statement else {
-            return Err("query isn't a valid continuous query".to_owned());
+            return Err("query isn't a valid continuous query".into());
         };
         let select = *create.select;
         if select.is_raw() {
-            return Err("continuous queries must be aggregate queries".to_owned());
+            return Err("continuous queries must be aggregate queries".into());
         }
-        let compiled = compile(&select, now).map_err(|error| error.to_string())?;
+        let compiled = compile(&select, now).map_err(PlainError::new)?;
         let Some(group_by @ Interval { every: interval, .. }) = compiled.interval else {
-            return Err("continuous queries need GROUP BY time".to_owned());
+            return Err("continuous queries need GROUP BY time".into());
         };
         let every = if create.resample_every > 0 { create.resample_every } else { interval };
         let look_back = match create.resample_for {
@@ -288,11 +290,10 @@ impl Definition {
     }
 
     /// Returns the `SELECT` with its time condition replaced by `range`.
-    pub(crate) fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
+    pub(crate) fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, QueryError> {
         let mut select = self.select.clone();
         let time_context = TimeContext { now, zone: self.windows.zone };
-        let (condition, _) =
-            condition::split(select.condition.as_deref(), time_context).map_err(|error| error.to_string())?;
+        let (condition, _) = condition::split(select.condition.as_deref(), time_context)?;
         let bound = |op, time| Expr::binary(op, Expr::var("time"), Expr::Time(time));
         let time = Expr::binary(
             BinaryOp::And,

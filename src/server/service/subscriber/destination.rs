@@ -15,7 +15,7 @@ use tidemark_net::http1::client::Client;
 use tidemark_net::socket::system::{UdpSocket, bind_udp};
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{Connector, Stream};
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{PlainError, Runtime};
 
 use crate::cluster::error_text::dropped_count;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
@@ -79,14 +79,14 @@ pub(crate) enum Connection {
 }
 
 impl Destination {
-    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, PlainError> {
         let invalid_url = || format!("invalid URL {}", redact_url(url));
         let (scheme, rest) = url.split_once("://").ok_or_else(invalid_url)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
             "udp" => Scheme::Udp,
-            other => return Err(format!("unknown destination scheme {other}")),
+            other => return Err(format!("unknown destination scheme {other}").into()),
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(http.authorization.as_deref(), Some("Basic bWU6cEBzcw=="));
         let udp = Destination::parse("udp://[::1]:9093").expect("failed to parse the URL");
         assert_eq!((udp.scheme, udp.host.as_str(), udp.authorization), (Scheme::Udp, "::1", None));
-        assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".to_owned()));
+        assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".into()));
         assert!(Destination::parse("http://h").is_err());
     }
 

@@ -126,7 +126,7 @@ impl Subscriber {
         let (cores, name) = (&self.cores, &subscription.name);
         let targets = Vec::from_iter(subscription.urls.iter().map(|url| Target::new(url)));
         if let Some(error) = targets.iter().find_map(|target| target.destination.as_ref().err()) {
-            tracing::warn!(name, error, "failed to start subscription");
+            tracing::warn!(name, error = error.to_string(), "failed to start subscription");
             self.create_failures.set(self.create_failures.get() + 1);
         }
         let (entrance, exit) = flume::unbounded();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::task::Signal;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::destination::{Connection, Destination, Failure};
 use super::drops::Drops;
@@ -34,7 +34,7 @@ pub(super) struct Target {
     /// Has no credentials.
     pub url: String,
     /// The error is why the URL is invalid.
-    pub destination: Result<Destination, String>,
+    pub destination: Result<Destination, PlainError>,
     pub points_written: Cell<u64>,
     pub failures: Cell<u64>,
     /// Set while the last attempt has failed: the monotonic time until which others are preferred.

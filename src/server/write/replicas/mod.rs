@@ -49,7 +49,7 @@ use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{PlainError, Runtime};
 
 use super::{Backend, Consistency, LocalCores, NewGroup, RoutedBatch, WriteError, WriteRequest, field_types};
 use crate::cluster::Nodes;
@@ -99,7 +99,7 @@ pub trait LocalReplica: Backend + Clone + 'static {
         nodes: &dyn Nodes,
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, String>;
+    ) -> Result<Vec<FieldDefinition>, PlainError>;
 
     /// Returns the types that this node has journaled or stored for `fields`, or `None` if it lacks any.
     async fn local_types(

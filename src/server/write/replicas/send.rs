@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidemark_engine::data::{NodeId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{PlainError, Priority};
 
 use super::acks::AckTracker;
 use super::{LocalReplica, PeerContext, WriteCoordinator};
@@ -281,7 +281,7 @@ async fn try_write_remote(
     };
     let results = match response {
         Ok(results) => results,
-        Err(reason) => return reject_all(reason),
+        Err(error) => return reject_all(error.into()),
     };
     let mut rejected = Vec::new();
     for (index, result) in batches.iter().copied().zip(results) {
@@ -309,12 +309,12 @@ async fn send(
     acks: &AckTracker,
     node: NodeId,
     batch_epochs: &[(usize, u64)],
-) -> Result<Vec<ReplicaWriteResult>, String> {
+) -> Result<Vec<ReplicaWriteResult>, PlainError> {
     let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
     let call = async |parts: &[Part<'_>]| {
         if peers.runtime.monotonic_ns() > deadline_ns {
             let node = peers.nodes.name(node);
-            return Err(format!("node {node} did not store all parts of a large write in time"));
+            return Err(format!("node {node} did not store all parts of a large write in time").into());
         }
         let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
         for (position, part) in parts {

@@ -13,6 +13,7 @@ use tidemark_meta::{
 };
 use tidemark_model::FieldType;
 use tidemark_runtime::LocalFuture;
+use tidemark_runtime::PlainError;
 use tidemark_runtime::sim::Simulation;
 
 use super::*;
@@ -282,7 +283,7 @@ impl LocalReplica for Node {
         _: &dyn Nodes,
         _: ShardGroupId,
         request: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, String> {
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
         Ok(request)
     }
 

@@ -151,7 +151,7 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
                 Duration::from_nanos(self.deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
             let registration = coordinator.local.register_fields(&*peers.nodes, group, requested);
             let resolved = peers.runtime.timeout(remaining.max(RPC_TIMEOUT), registration).await;
-            let resolved = resolved.unwrap_or_else(|| Err("timed out".to_owned()));
+            let resolved = resolved.unwrap_or_else(|| Err("timed out".into()));
             let local_error = |reason| {
                 WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
             };
@@ -168,6 +168,6 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         let body = encode_fields_request(group, requested);
         let response = peers.nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
         decode_fields_response(&response.map_err(|error| remote_error(error.to_string()))?)
-            .map_err(remote_error)
+            .map_err(|error| remote_error(error.into()))
     }
 }

@@ -17,6 +17,7 @@ use futures_lite::future::zip;
 use tidemark::node::cluster_commands::ClusterCommands;
 use tidemark_engine::data::NodeId;
 use tidemark_meta::ClusterMeta;
+use tidemark_runtime::PlainError;
 
 use super::audit::wanted_replicas;
 use super::checks::{Verdict, placement};
@@ -181,10 +182,13 @@ impl Run {
     async fn command<T: Debug>(
         &self,
         random: &mut Random,
-        command: impl AsyncFnOnce(ClusterCommands) -> Result<T, String>,
+        command: impl AsyncFnOnce(ClusterCommands) -> Result<T, PlainError>,
     ) -> Result<T, String> {
         let Client { node, running, core } = self.connect_operator(random)?;
-        let result = self.world.send_request(&running, command(running.node.cluster_commands(core))).await;
+        let result = self
+            .world
+            .send_request(&running, async { Ok(command(running.node.cluster_commands(core)).await?) })
+            .await;
         self.trace(|| format!("command through node {}: {result:?}", node + 1));
         self.observe_metadata();
         result

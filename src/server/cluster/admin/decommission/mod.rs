@@ -12,6 +12,7 @@ pub(super) mod space;
 
 use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, Command, MetaError, NodeInfo};
+use tidemark_runtime::PlainError;
 
 use super::overview::Overview;
 use crate::cluster::Nodes;
@@ -76,17 +77,18 @@ async fn propose(cores: &Cores, node: NodeId, command: Command) -> Result<(), Ap
 }
 
 /// Fails with the reason if the decommission could not finish.
-pub(super) fn check(overview: &Overview, node: NodeId) -> Result<(), String> {
+pub(super) fn check(overview: &Overview, node: NodeId) -> Result<(), PlainError> {
     overview.meta.check_decommission(node).map_err(|error| error.with_node_name(&overview.meta))?;
     if overview.reports.get(&node).is_none_or(|report| report.is_fenced) {
         let node = overview.name(node);
         return Err(format!(
             "node {node} is unreachable or fenced, so it cannot hand over its data; restart it, or if it is \
              gone for good, run `tidemarkd cluster remove {node}`"
-        ));
+        )
+        .into());
     }
     if overview.raft().leader.is_none() {
-        return Err("the cluster has no leader; a decommission needs a majority of the voters".to_owned());
+        return Err("the cluster has no leader; a decommission needs a majority of the voters".into());
     }
     Ok(())
 }

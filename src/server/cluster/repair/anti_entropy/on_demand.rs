@@ -11,6 +11,7 @@ use tidemark_engine::data::{ShardId, ShardRef};
 use tidemark_engine::task::{YieldBudget, join_all};
 use tidemark_meta::repair_report::{RepairReport, UnverifiedShard};
 use tidemark_meta::{ClusterMeta, MetaError, OPERATIONS_LEVEL, ShardGroupInfo};
+use tidemark_runtime::PlainError;
 
 use super::replicas::Replicas;
 use super::verification::{Verdict, Verification};
@@ -108,7 +109,7 @@ pub async fn repair_page(
     }
     let (page, remaining) = select(&meta, selection, &cursor).await;
     if is_first && page.is_empty() {
-        check_empty_selection(&meta, selection).map_err(RepairError::Invalid)?;
+        check_empty_selection(&meta, selection).map_err(|error| RepairError::Invalid(error.into()))?;
     }
     let mut report = RepairReport { remaining, may_omit_shards, ..RepairReport::default() };
     for (id, verdict) in verify(cores, nodes, &page, cursor.timeouts < TIMEOUTS_MAX).await {
@@ -148,11 +149,15 @@ async fn select<'a>(
 }
 
 /// Fails if a selection is empty because it names something that does not exist.
-fn check_empty_selection(meta: &ClusterMeta, selection: Selection<'_>) -> Result<(), String> {
+fn check_empty_selection(meta: &ClusterMeta, selection: Selection<'_>) -> Result<(), PlainError> {
     match (selection.database, selection.shard) {
-        (Some(name), _) if meta.database(name).is_none() => Err(format!("database not found: {name:?}")),
-        (Some(name), Some(id)) => Err(format!("database {name:?} has no shard {}; see SHOW SHARDS", id.0)),
-        (None, Some(id)) => Err(format!("the cluster has no shard {}; see SHOW SHARDS", id.0)),
+        (Some(name), _) if meta.database(name).is_none() => {
+            Err(format!("database not found: {name:?}").into())
+        }
+        (Some(name), Some(id)) => {
+            Err(format!("database {name:?} has no shard {}; see SHOW SHARDS", id.0).into())
+        }
+        (None, Some(id)) => Err(format!("the cluster has no shard {}; see SHOW SHARDS", id.0).into()),
         (_, None) => Ok(()),
     }
 }

@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use crate::cluster::RpcError;
 use crate::cluster::meta::discovery::{CLAIM_INTERVAL_MAX, Report};
 
+use tidemark_runtime::PlainError;
+
 /// The response of each address in `join`, sorted by address.
 pub(super) struct Survey(pub Vec<(String, Result<Report, RpcError>)>);
 
@@ -68,21 +70,21 @@ impl Survey {
     }
 
     /// Checks that this survey selects the process `local` to bootstrap.
-    fn check(&self, local: u64) -> Result<(), String> {
+    fn check(&self, local: u64) -> Result<(), PlainError> {
         let objections = self.0.iter().filter_map(|(address, response)| self.objection(address, response));
         let objections: Vec<String> = objections.collect();
         if !objections.is_empty() {
-            return Err(objections.join("; "));
+            return Err(objections.join("; ").into());
         }
         if self.0.len() < 2 {
-            return Err(
-                "the only node in join is empty; list all nodes, or start one without join".to_owned()
-            );
+            return Err("the only node in join is empty; list all nodes, or start one without join".into());
         }
         match self.reports().find(|(_, report)| report.empty.as_ref().is_some_and(|empty| empty.is_meta)) {
-            None => Err("no node in join has meta.enabled set".to_owned()),
+            None => Err("no node in join has meta.enabled set".into()),
             Some((_, report)) if report.incarnation == local => Ok(()),
-            Some((address, _)) => Err(format!("all nodes are empty, and {address} is due to bootstrap")),
+            Some((address, _)) => {
+                Err(format!("all nodes are empty, and {address} is due to bootstrap").into())
+            }
         }
     }
 }
@@ -96,7 +98,7 @@ pub(super) struct Formation {
 
 impl Formation {
     /// Succeeds if the process `local` must bootstrap now. Otherwise returns what it is waiting for.
-    pub(super) fn advance(&mut self, survey: &Survey, local: u64, now_ns: u64) -> Result<(), String> {
+    pub(super) fn advance(&mut self, survey: &Survey, local: u64, now_ns: u64) -> Result<(), PlainError> {
         let processes = survey.processes();
         let previous = self.selected.take().filter(|(previous, _)| *previous == processes);
         survey.check(local)?;
@@ -104,7 +106,7 @@ impl Formation {
         self.selected = Some((processes, since_ns));
         // Members that are not in the list get the time to claim an address.
         if now_ns - since_ns < CLAIM_INTERVAL_MAX.as_nanos() as u64 {
-            return Err("all nodes are empty, and this node is due to bootstrap".to_owned());
+            return Err("all nodes are empty, and this node is due to bootstrap".into());
         }
         Ok(())
     }
@@ -127,7 +129,7 @@ mod tests {
     #[test]
     fn only_a_unanimous_list_selects_a_node() {
         let check = |reports: &[Report], expected: &str| {
-            let outcome = survey(reports).check(1).err().unwrap_or("selected".to_owned());
+            let outcome = survey(reports).check(1).err().map_or("selected".to_owned(), String::from);
             assert!(outcome.contains(expected), "{outcome}");
         };
         let (meta, data) = (|id| empty(id, "a,b", true), |id| empty(id, "a,b", false));

@@ -25,7 +25,7 @@ use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
     NodeInfo, RaftTransport, Registration, StartMode,
 };
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use self::decision::{Action, Refusal, Wal, decide};
 use self::observe::Observation;
@@ -72,11 +72,7 @@ pub struct BootstrapPeers {
     pub waiting_for: Rc<RefCell<Option<String>>>,
 }
 
-type Result<T> = std::result::Result<T, String>;
-
-fn error_text(error: tidemark_engine::Error) -> String {
-    error.to_string()
-}
+type Result<T> = std::result::Result<T, PlainError>;
 
 /// Opens the meta store and returns it with the initial state for all cores.
 pub(crate) async fn open_meta<D: Disk>(
@@ -87,8 +83,8 @@ pub(crate) async fn open_meta<D: Disk>(
     peers: Option<BootstrapPeers>,
     snapshot_bytes_max: u64,
 ) -> Result<(MetaStore, start::InitialState)> {
-    if is_marked_removed(data_disk).await.map_err(error_text)? {
-        return Err(recovery::REMOVED.to_owned());
+    if is_marked_removed(data_disk).await.map_err(PlainError::new)? {
+        return Err(recovery::REMOVED.into());
     }
     let joins = peers.as_ref().is_some_and(|peers| !peers.join.is_empty());
     let transport: Rc<dyn RaftTransport> = match &peers {
@@ -100,7 +96,7 @@ pub(crate) async fn open_meta<D: Disk>(
     let start_mode = if joins { StartMode::Join } else { StartMode::Bootstrap };
     let opened =
         MetaStore::open(meta_disk.clone(), "journal", start_mode, Rc::clone(&transport), runtime).await;
-    let (mut meta, report) = opened.map_err(error_text)?;
+    let (mut meta, report) = opened.map_err(PlainError::new)?;
     if let Some((file, offset)) = report.torn_tail {
         tracing::warn!(
             file,
@@ -110,9 +106,9 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let required = meta.current().feature_level;
     if required > FEATURE_LEVEL {
-        return Err(MetaError::FeatureLevel { supported: FEATURE_LEVEL, required }.to_string());
+        return Err(PlainError::new(MetaError::FeatureLevel { supported: FEATURE_LEVEL, required }));
     }
-    let mut found = observe::directories(runtime, &meta, data_disk, joins).await.map_err(error_text)?;
+    let mut found = observe::directories(runtime, &meta, data_disk, joins).await.map_err(PlainError::new)?;
     let decision = decide(found.state);
     if matches!(decision, Err(Refusal::StandaloneWalMissing | Refusal::OnlyReplicaWalMissing)) {
         observe::record_missing_wal(data_disk, &found.identity).await;
@@ -123,11 +119,11 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     if matches!(action, Action::JoinAsNewNode | Action::JoinAsSameNode) && meta.is_single_node() {
         // The node was a standalone server, so the cluster's metadata replaces its own.
-        meta.close().await.map_err(error_text)?;
+        meta.close().await.map_err(PlainError::new)?;
         let opened =
             MetaStore::open(meta_disk.clone(), "journal", StartMode::Rejoin, Rc::clone(&transport), runtime)
                 .await;
-        (meta, _) = opened.map_err(error_text)?;
+        (meta, _) = opened.map_err(PlainError::new)?;
     }
     let identity = found.identity;
     let startup = Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found };
@@ -140,10 +136,10 @@ pub(crate) async fn open_meta<D: Disk>(
         }
         Progress::MustBootstrap(peers) => {
             let found = startup.found;
-            meta.close().await.map_err(error_text)?;
+            meta.close().await.map_err(PlainError::new)?;
             let opened =
                 MetaStore::open(meta_disk.clone(), "journal", StartMode::Bootstrap, transport, runtime).await;
-            (meta, _) = opened.map_err(error_text)?;
+            (meta, _) = opened.map_err(PlainError::new)?;
             Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found }
                 .form_cluster(peers)
                 .await?
@@ -155,7 +151,7 @@ pub(crate) async fn open_meta<D: Disk>(
         let replaced = watcher.run(meta_disk, data_disk.clone());
         runtime.spawn(Priority::Control, async move { (peers.on_removed)(replaced.await) });
     }
-    let retained = retained::load(data_disk).await.map_err(error_text)?;
+    let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
     Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained }))
 }
@@ -206,7 +202,7 @@ impl<D: Disk> Startup<'_, D> {
                 if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
                     // Unless the data directory is known to be newer, it was restored too.
                     if !self.found.is_meta_outdated {
-                        losses::record(self.disk, LossCause::RolledBack).await.map_err(error_text)?;
+                        losses::record(self.disk, LossCause::RolledBack).await.map_err(PlainError::new)?;
                     }
                     meta.report_rollback(member).await;
                 }
@@ -275,7 +271,7 @@ impl<D: Disk> Startup<'_, D> {
             return Err(
                 "cannot bootstrap a cluster, because meta.dir is left from an interrupted join: move \
                  its contents aside and start the node again"
-                    .to_owned(),
+                    .into(),
             );
         }
         // The identity must be durable before a peer is admitted, so the service starts afterwards.
@@ -296,7 +292,7 @@ impl<D: Disk> Startup<'_, D> {
         let (meta, identity) = (self.meta.current(), self.found.identity);
         retained::enter_recovered_cluster(self.meta_disk, self.disk, &meta, identity)
             .await
-            .map_err(error_text)
+            .map_err(PlainError::new)
     }
 
     /// Starts serving metadata RPCs.
@@ -315,13 +311,13 @@ impl<D: Disk> Startup<'_, D> {
         {
             if is_found {
                 tracing::warn!(cause = cause.name(), "this node may have lost writes; see SHOW LOSS");
-                losses::record(self.disk, cause).await.map_err(error_text)?;
+                losses::record(self.disk, cause).await.map_err(PlainError::new)?;
             }
         }
         if self.found.was_wal_missing {
-            self.disk.remove_dir(observe::WAL_WAS_MISSING).await.map_err(error_text)?;
+            self.disk.remove_dir(observe::WAL_WAS_MISSING).await.map_err(PlainError::new)?;
         }
-        observe::create_wal(self.disk, self.found.state).await.map_err(error_text)
+        observe::create_wal(self.disk, self.found.state).await.map_err(PlainError::new)
     }
 
     /// Makes the changes to the directories that had to wait for the cluster's consent.
@@ -331,14 +327,14 @@ impl<D: Disk> Startup<'_, D> {
                 self.meta.current().irreplaceable_shards_on(identity.node).next().is_some();
             if has_only_replica && self.found.state.wal == Wal::Missing {
                 observe::record_missing_wal(self.disk, &identity).await;
-                return Err(Refusal::OnlyReplicaWalMissing.message(identity.node));
+                return Err(Refusal::OnlyReplicaWalMissing.message(identity.node).into());
             }
             self.prepare_wal().await?;
         } else if action == Action::ReadmitWithoutData {
             tracing::warn!("the data directory was empty; this node copies its shards again; see SHOW LOSS");
             self.prepare_wal().await?;
-            identity.save(self.disk).await.map_err(error_text)?;
-            self.disk.remove_dir(observe::ACCEPT_DATA_LOSS).await.map_err(error_text)?;
+            identity.save(self.disk).await.map_err(PlainError::new)?;
+            self.disk.remove_dir(observe::ACCEPT_DATA_LOSS).await.map_err(PlainError::new)?;
         }
         // Only warn, because the server must be able to start on a full disk so that the operator can drop
         // data.
@@ -393,12 +389,12 @@ impl<D: Disk> Startup<'_, D> {
     async fn bootstrap(&self) -> Result<Identity> {
         if self.meta.current().cluster_id == 0 {
             let command = Command::Bootstrap { cluster_id: self.runtime.random() | 1 };
-            self.meta.propose(command).await.outcome.map_err(|error| error.to_string())?;
+            self.meta.propose(command).await.outcome.map_err(PlainError::new)?;
         }
-        let node = self.register().await.map_err(|error| error.to_string())?;
+        let node = self.register().await.map_err(PlainError::new)?;
         let identity = Identity { cluster: self.meta.current().cluster_id, node, ..self.found.identity };
         if identity != self.found.identity {
-            identity.save(self.disk).await.map_err(error_text)?;
+            identity.save(self.disk).await.map_err(PlainError::new)?;
         }
         Ok(identity)
     }
@@ -442,8 +438,8 @@ impl<D: Disk> Startup<'_, D> {
             cluster_id => cluster_id,
         };
         // Save the token first, so that retries are assigned the same node ID.
-        self.found.identity.save(self.disk).await.map_err(error_text)?;
-        self.found.lineage.begin(self.disk, self.meta.incarnation()).await.map_err(error_text)?;
+        self.found.identity.save(self.disk).await.map_err(PlainError::new)?;
+        self.found.lineage.begin(self.disk, self.meta.incarnation()).await.map_err(PlainError::new)?;
         let registration = self.registration(self.found.identity);
         let mut seeds = Seeds::new(self.runtime, self.meta, peers);
         tracing::info!(members = peers.join.join(","), "joining the cluster");
@@ -455,7 +451,7 @@ impl<D: Disk> Startup<'_, D> {
             _ => seeds.rejoin(cluster, &registration).await?,
         };
         let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.found.identity };
-        identity.save(self.disk).await.map_err(error_text)?;
+        identity.save(self.disk).await.map_err(PlainError::new)?;
         let initial_meta =
             ClusterMeta { cluster_id: joined.cluster, nodes: joined.nodes, ..ClusterMeta::default() };
         peers.nodes.update_membership(identity.node, &initial_meta);
@@ -478,11 +474,12 @@ async fn wait_until_registered<D: Disk>(
 ) -> Result<()> {
     waiting_for.replace(Some("it needs current metadata from a majority of the voters".to_owned()));
     match registrar.wait_for(JOIN_TIMEOUT, Registrar::has_finished).await? {
-        true => meta.fatal_error().map_or(Ok(()), |error| Err(error_text(error))),
+        true => meta.fatal_error().map_or(Ok(()), |error| Err(PlainError::new(error))),
         false => Err(format!(
             "this node needs current metadata from its cluster, but did not receive it within \
              {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again"
-        )),
+        )
+        .into()),
     }
 }
 

@@ -15,10 +15,10 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::store::recover::{REMOVED_MARKER, adopt};
 use tidemark_meta::{ClusterMeta, MetaStore};
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use super::registrar::RETRY_INTERVAL;
-use super::{BootstrapPeers, Result, error_text};
+use super::{BootstrapPeers, Result};
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::node::bootstrap::identity::Identity;
@@ -91,7 +91,7 @@ impl RecoveryWatcher {
             if rank(&rival) > rank(&meta) {
                 return Err("`tidemarkd cluster recover` was also run on another node, which takes \
                             precedence; start this node again once that one is running"
-                    .to_owned());
+                    .into());
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
         }
@@ -113,14 +113,14 @@ impl RecoveryWatcher {
         let _ = self.meta.close().await;
         if successor.members.iter().any(|info| info.token == self.identity.token) {
             tracing::warn!(cluster = successor.cluster_id, "the cluster was recovered; this node rejoins it");
-            return adopt(meta_disk, successor, self.runtime.random()).await.map_err(error_text);
+            return adopt(meta_disk, successor, self.runtime.random()).await.map_err(PlainError::new);
         }
         if let Err(error) = data_disk.create_dir_all(REMOVED_MARKER).await {
             tracing::error!(%error, "failed to record the removal of this node; do not start it again");
         }
         // The recovered cluster may not know the members that joined last.
         self.exchange(&self.peer_addresses(), STARTUP_TIMEOUT).await;
-        Err(REMOVED.to_owned())
+        Err(REMOVED.into())
     }
 
     /// Runs until this node's cluster is replaced, and returns the reason to exit. A process that stayed
@@ -138,7 +138,7 @@ impl RecoveryWatcher {
                     .leave(&meta_disk, &data_disk, successor)
                     .await
                     .err()
-                    .unwrap_or_else(|| KEPT.to_owned());
+                    .map_or_else(|| KEPT.to_owned(), String::from);
             }
             if let Some(rival) = notices.rival.take()
                 && !std::mem::replace(&mut has_logged_rival, true)

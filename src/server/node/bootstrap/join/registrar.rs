@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
 use tidemark_meta::{LossCause, MetaStore, Registration};
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use super::decision::Refusal;
 use super::lineage::Lineage;
@@ -85,10 +85,11 @@ pub(super) async fn send(
     address: &str,
     request: &JoinRequest,
     timeout: Duration,
-) -> Result<(NodeId, JoinResponse), String> {
+) -> Result<(NodeId, JoinResponse), PlainError> {
     let call = nodes.call_at(address.to_owned(), RpcMethod::Join, binary::encode(request), timeout);
-    let response = call.await.map_err(|error| error.to_string())?;
-    binary::decode_prefix(&response).map_err(|malformed| format!("malformed join response: {}", malformed.0))
+    let response = call.await.map_err(PlainError::new)?;
+    binary::decode_prefix(&response)
+        .map_err(|malformed| format!("malformed join response: {}", malformed.0).into())
 }
 
 impl<D: Disk> Registrar<D> {
@@ -138,7 +139,7 @@ impl<D: Disk> Registrar<D> {
         &self,
         timeout: Duration,
         condition: fn(&Self) -> bool,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, PlainError> {
         let runtime = &self.context.runtime;
         let waiting = async {
             while self.refusal.borrow().is_none() && !condition(self) {
@@ -146,7 +147,7 @@ impl<D: Disk> Registrar<D> {
             }
         };
         let holds = runtime.timeout(timeout, waiting).await.is_some();
-        self.refusal.borrow().clone().map_or(Ok(holds), Err)
+        self.refusal.borrow().clone().map_or(Ok(holds), |reason| Err(reason.into()))
     }
 
     async fn run(self: Rc<Self>) {

@@ -89,13 +89,13 @@ impl<'a> Seeds<'a> {
             let survey = self.survey().await;
             let Err(reason) = formation.advance(&survey, local, self.runtime.monotonic_ns()) else {
                 return match self.nodes.refuses_new_nodes() {
-                    true => Err(NEEDS_CREDENTIALS.to_owned()),
+                    true => Err(NEEDS_CREDENTIALS.into()),
                     false => Ok(Admission::Bootstrap),
                 };
             };
             let (members, reason) = match survey.rival_clusters() {
                 Some(rivals) => (Vec::new(), rivals),
-                None => (survey.members(), reason),
+                None => (survey.members(), reason.into()),
             };
             if members.is_empty() {
                 self.log_waiting(reason);
@@ -111,7 +111,7 @@ impl<'a> Seeds<'a> {
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
         }
-        Err(timeout_message())
+        Err(timeout_message().into())
     }
 
     /// Waits until a peer has recorded its membership. Until then, a wipe of the node that bootstrapped
@@ -166,9 +166,12 @@ impl<'a> Seeds<'a> {
             let response = registrar::send(self.nodes, address, &request, JOIN_RPC_TIMEOUT).await;
             let reason = match response.map(|(_, response)| response) {
                 Ok(JoinResponse::Joined(joined)) => return Ok(Some(joined)),
-                Ok(JoinResponse::Refused(reason)) => return Err(reason),
-                Ok(JoinResponse::Removed) => return Err(Refusal::Removed.message(registration.node.id)),
-                Ok(JoinResponse::RetryLater(reason)) | Err(reason) => reason,
+                Ok(JoinResponse::Refused(reason)) => return Err(reason.into()),
+                Ok(JoinResponse::Removed) => {
+                    return Err(Refusal::Removed.message(registration.node.id).into());
+                }
+                Ok(JoinResponse::RetryLater(reason)) => reason,
+                Err(error) => error.to_string(),
                 Ok(other) => format!("unexpected response: {other:?}"),
             };
             tracing::warn!(address, reason, "failed to join the cluster; will retry");

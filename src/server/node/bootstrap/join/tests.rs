@@ -228,7 +228,7 @@ fn node_with_foreign_data_cannot_join() {
         other.propose(create("db")).await.outcome.unwrap();
         drop(other);
         let error = cluster.start("c", &["a"], &dirs.after_power_cut()).await.err();
-        assert_eq!(error.as_deref(), Some(&*Refusal::StandaloneWithJoin.message(NodeId(1))));
+        assert_eq!(error, Some(Refusal::StandaloneWithJoin.message(NodeId(1)).into()));
     });
 }
 
@@ -291,7 +291,10 @@ fn removed_node_without_metadata_cannot_rejoin() {
         drop(cluster.start("b", &["a"], &dirs).await.unwrap());
         first.propose(Command::RemoveNode { id: NodeId(2) }).await.outcome.unwrap();
         let dirs = Dirs { meta: SimDisk::new(20), data: dirs.data.crash() };
-        assert_eq!(cluster.start("b", &["a"], &dirs).await.err(), Some(Refusal::Removed.message(NodeId(2))));
+        assert_eq!(
+            cluster.start("b", &["a"], &dirs).await.err(),
+            Some(Refusal::Removed.message(NodeId(2)).into())
+        );
     });
 }
 
@@ -314,7 +317,7 @@ fn clone_is_refused_while_the_original_responds() {
         let dirs = [10, 20, 30].map(Dirs::new);
         let nodes = three_voters(&cluster, &dirs).await;
         let error = cluster.start("d", &["a"], &dirs[2].after_power_cut()).await.err().unwrap();
-        assert!(error.starts_with("another process is running as node 3 at c"), "{error}");
+        assert!(error.to_string().starts_with("another process is running as node 3 at c"), "{error}");
         assert_eq!(nodes[0].current().member(NodeId(3)).unwrap().incarnation, nodes[2].incarnation());
     });
 }
