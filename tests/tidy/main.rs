@@ -3,6 +3,7 @@
 //! The checks read source text, and rely on rustfmt's formatting.
 
 mod cycles;
+mod errors;
 mod layers;
 mod profiles;
 mod source;
