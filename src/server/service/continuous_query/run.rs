@@ -15,7 +15,6 @@ use tidemark_query::result::{Cell, CollectingSink};
 use super::pass::Step;
 use super::{Job, Service};
 use crate::cores::counters;
-use crate::read::STALE_REPLICA_ERROR;
 use crate::statement::executor::RequestContext;
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteRequest};
@@ -121,7 +120,7 @@ impl Service {
     async fn compute(&self, job: &Job, step: Step, now: i64) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
             match self.execute(job, step.range, step.stored.end, now, true).await {
-                Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
+                Err(QueryError::Engine(Error::StaleReplica)) => {}
                 result => return result.map(|filled| Outcome::Current { filled }),
             }
             // A stale replica may also lack the results that must be kept.
@@ -218,7 +217,7 @@ impl Service {
         let end = Some(end).filter(|end| *end < job.definition.written_by(range).end);
         let kept =
             (!kept.is_empty() || end.is_some()).then(|| KeptWindows::new(kept.as_slice().to_vec(), end));
-        let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
+        let statement = job.definition.select_over(range, now)?;
         let context = RequestContext {
             database: job.database.clone(),
             needs_current_replicas,
@@ -293,19 +292,19 @@ impl Service {
 
 /// Returns whether a statement over fewer windows may succeed. It may fit a limit, or avoid a bad value.
 fn depends_on_windows(error: &QueryError) -> bool {
-    !error.is_not_found()
-        && matches!(
-            error,
-            QueryError::Statement(_)
-                | QueryError::PartialWrite { .. }
-                | QueryError::MixedTypes(_)
-                | QueryError::TooManySeries { .. }
-                | QueryError::TooManyBuckets { .. }
-                | QueryError::TooManyPoints { .. }
-                | QueryError::MemoryLimitExceeded { .. }
-                | QueryError::Timeout
-                | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
-        )
+    matches!(
+        error,
+        QueryError::Statement(_)
+            | QueryError::Meta(_)
+            | QueryError::PartialWrite { .. }
+            | QueryError::MixedTypes(_)
+            | QueryError::TooManySeries { .. }
+            | QueryError::TooManyBuckets { .. }
+            | QueryError::TooManyPoints { .. }
+            | QueryError::MemoryLimitExceeded { .. }
+            | QueryError::Timeout
+            | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
+    )
 }
 
 /// Extracts the number of written points from the result of a `SELECT INTO`.

@@ -19,8 +19,9 @@ use tidemark_net::http1::client::Client;
 use tidemark_net::socket::system::{UdpSocket, bind_udp};
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{Connector, Stream};
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{PlainError, Runtime};
 
+use crate::cluster::error_text::dropped_count;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
 use crate::write::subscription_tap::Lines;
 
@@ -82,14 +83,14 @@ pub(crate) enum Connection {
 }
 
 impl Destination {
-    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, PlainError> {
         let invalid_url = || format!("invalid URL {}", redact_url(url));
         let (scheme, rest) = url.split_once("://").ok_or_else(invalid_url)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
             "udp" => Scheme::Udp,
-            other => return Err(format!("unknown destination scheme {other}")),
+            other => return Err(format!("unknown destination scheme {other}").into()),
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
@@ -196,13 +197,6 @@ impl Destination {
     }
 }
 
-/// Returns the count at the end of InfluxDB's message for a partial write. It omits lines that did not parse,
-/// so 0 says nothing.
-fn dropped_count(body: &[u8]) -> Option<u64> {
-    let (_, end) = std::str::from_utf8(body).ok()?.rsplit_once(" dropped=")?;
-    end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
-}
-
 /// Returns false if no line has an unsigned integer, which `/write` accepts only on request.
 fn may_have_unsigned(lines: &[u8]) -> bool {
     let is_suffix = |at: usize| {
@@ -297,7 +291,7 @@ mod tests {
         assert_eq!(http.authorization.as_deref(), Some("Basic bWU6cEBzcw=="));
         let udp = Destination::parse("udp://[::1]:9093").expect("failed to parse the URL");
         assert_eq!((udp.scheme, udp.host.as_str(), udp.authorization), (Scheme::Udp, "::1", None));
-        assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".to_owned()));
+        assert_eq!(Destination::parse("ftp://h:1"), Err("unknown destination scheme ftp".into()));
         assert!(Destination::parse("http://h").is_err());
     }
 

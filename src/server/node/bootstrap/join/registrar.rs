@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
 use tidemark_meta::{LossCause, MetaStore, Registration};
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::{PlainError, Priority, Runtime};
 
 use super::decision::Refusal;
 use super::lineage::Lineage;
@@ -67,6 +67,8 @@ pub(super) struct Registrar<D> {
     is_blocked: Cell<bool>,
     has_registered: Cell<bool>,
     refusal: RefCell<Option<String>>,
+    /// Whether `refusal` is that the node was removed.
+    is_removed: Cell<bool>,
 }
 
 /// Builds a request with the Raft member ID that the node is going to use.
@@ -83,18 +85,27 @@ pub(super) async fn send(
     address: &str,
     request: &JoinRequest,
     timeout: Duration,
-) -> Result<(NodeId, JoinResponse), String> {
+) -> Result<(NodeId, JoinResponse), PlainError> {
     let call = nodes.call_at(address.to_owned(), RpcMethod::Join, binary::encode(request), timeout);
-    let response = call.await.map_err(|error| error.to_string())?;
-    binary::decode_prefix(&response).map_err(|malformed| format!("malformed join response: {}", malformed.0))
+    let response = call.await.map_err(PlainError::new)?;
+    binary::decode_prefix(&response)
+        .map_err(|malformed| format!("malformed join response: {}", malformed.0).into())
 }
 
 impl<D: Disk> Registrar<D> {
     pub(super) fn start(context: Context<D>) -> Rc<Self> {
-        let (contacts, electorate, is_blocked, has_registered, refusal) = Default::default();
+        let (contacts, electorate, is_blocked, has_registered, refusal, is_removed) = Default::default();
         let rollbacks = Cell::new(context.meta.rollbacks());
-        let registrar =
-            Rc::new(Self { context, contacts, electorate, rollbacks, is_blocked, has_registered, refusal });
+        let registrar = Rc::new(Self {
+            context,
+            contacts,
+            electorate,
+            rollbacks,
+            is_blocked,
+            has_registered,
+            refusal,
+            is_removed,
+        });
         registrar.context.runtime.spawn(Priority::Control, Rc::clone(&registrar).run());
         registrar
     }
@@ -128,7 +139,7 @@ impl<D: Disk> Registrar<D> {
         &self,
         timeout: Duration,
         condition: fn(&Self) -> bool,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, PlainError> {
         let runtime = &self.context.runtime;
         let waiting = async {
             while self.refusal.borrow().is_none() && !condition(self) {
@@ -136,7 +147,7 @@ impl<D: Disk> Registrar<D> {
             }
         };
         let holds = runtime.timeout(timeout, waiting).await.is_some();
-        self.refusal.borrow().clone().map_or(Ok(holds), Err)
+        self.refusal.borrow().clone().map_or(Ok(holds), |reason| Err(reason.into()))
     }
 
     async fn run(self: Rc<Self>) {
@@ -236,12 +247,15 @@ impl<D: Disk> Registrar<D> {
                 self.rollbacks.set(meta.rollbacks());
                 delay = Duration::ZERO;
             }
-            Some((_, JoinResponse::Removed)) => self.refuse(self.message(Refusal::Removed)),
+            Some((_, JoinResponse::Removed)) if self.refusal.borrow().is_none() => {
+                self.is_removed.set(true);
+                self.refuse(self.message(Refusal::Removed));
+            }
             Some((_, JoinResponse::OnlyReplica)) => {
                 self.refuse(self.message(Refusal::OnlyReplicaDataMissing))
             }
             Some((_, JoinResponse::Refused(reason))) => self.refuse(reason),
-            None => {}
+            Some((_, JoinResponse::Removed)) | None => {}
         }
         contact.due_ns = runtime.monotonic_ns() + delay.as_nanos() as u64;
         self.contacts.borrow_mut().insert(address, contact);
@@ -269,7 +283,7 @@ impl<D: Disk> Registrar<D> {
         let reason = self.refusal.borrow().clone().unwrap_or_default();
         loop {
             match service.cores() {
-                Some(_) if reason == self.message(Refusal::Removed) => return on_removed(reason),
+                Some(_) if self.is_removed.get() => return on_removed(reason),
                 // A clone that exited would be restarted until it found the original down.
                 Some(cores) => break cores.fence(reason),
                 None => runtime.sleep(RETRY_INTERVAL).await,
