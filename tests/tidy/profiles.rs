@@ -1,16 +1,14 @@
-//! Checks Cargo's settings. `dist` inherits the exceptions that make `release` quick to build.
+//! Checks Cargo's settings.
 
-fn settings(section: &str) -> Vec<(&'static str, &'static str)> {
-    let lines = include_str!("../../Cargo.toml").lines().skip_while(|line| *line != section).skip(1);
-    lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once(" = ")).collect()
-}
-
+/// `dist` inherits the exceptions that make `release` quick to build. Link-time optimization makes up for a
+/// level of 0, but keeps code small that was compiled to be.
 #[test]
-fn packaged_build_fully_optimizes_every_crate() {
-    let (release, dist) = (settings("[profile.release.package]"), settings("[profile.dist.package]"));
-    assert!(!release.is_empty());
-    for (key, level) in release {
-        assert!(level == "3" || dist.contains(&(key, "3")), "add `{key} = 3` to [profile.dist.package]");
+fn packaged_build_optimizes_no_crate_for_size() {
+    let manifest = include_str!("../../Cargo.toml");
+    let for_size = |line: &'static str| line.strip_suffix(" = \"z\"").or(line.strip_suffix(" = \"s\""));
+    let (_, dist) = manifest.split_once("[profile.dist]").expect("there is no dist profile");
+    for key in manifest.lines().filter_map(for_size) {
+        assert!(dist.contains(&format!("package.{key} = 3")), "add `package.{key} = 3` to [profile.dist]");
     }
 }
 
