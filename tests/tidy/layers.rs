@@ -24,9 +24,10 @@ const GLOMMIO_USERS: [&str; 4] = [
 
 /// The paths that may use locks and atomics: code that does not run on a core, or that implements
 /// communication between cores.
-const LOCK_USERS: [&str; 7] = [
+const LOCK_USERS: [&str; 8] = [
     "engine/src/disk/gate.rs",
     "engine/src/task/relay.rs",
+    "src/memory/query/",
     "src/runtime/",
     "src/shell/",
     "src/client/",
@@ -94,13 +95,25 @@ fn modules_use_lower_layers_only() {
 }
 
 #[test]
-fn engine_and_net_use_no_workspace_crate_but_the_calendar() {
-    let manifests =
-        files(|path| ["engine/Cargo.toml", "net/Cargo.toml", "src/calendar/Cargo.toml"].contains(&path));
-    for (path, manifest) in manifests {
-        let mut used = manifest.lines().filter(|line| line.starts_with("tidemark"));
-        assert!(used.all(|line| line.starts_with("tidemark-calendar")), "{path}");
+fn lower_crates_use_only_the_listed_ones() {
+    let check = |directory: &str, allowed: &[&str]| {
+        let (path, manifest) = &files(|path| path == format!("{directory}/Cargo.toml"))[0];
+        let product = manifest.split("[dev-dependencies]").next().unwrap_or_default();
+        for line in product.lines().filter_map(|line| line.strip_prefix("tidemark-")) {
+            let used = line.split(['.', ' ']).next().unwrap_or_default();
+            assert!(allowed.contains(&used), "{path} must not depend on tidemark-{used}");
+        }
+    };
+    for leaf in ["src/calendar", "src/cli", "src/memory", "src/model", "src/trust"] {
+        check(leaf, &[]);
     }
+    check("engine", &["calendar", "memory", "model"]);
+    check("net", &["memory"]);
+    // None of these reaches the storage engine.
+    check("src/influxql", &["calendar"]);
+    check("src/line_protocol", &["model"]);
+    check("src/client", &["trust"]);
+    check("src/shell", &["cli", "client", "influxql", "line-protocol", "trust"]);
 }
 
 #[test]
