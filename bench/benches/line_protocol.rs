@@ -11,7 +11,7 @@ use std::sync::Arc;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tidemark::cores::Now;
 use tidemark::write::router::Router;
-use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_engine::data::{ShardGroupId, ShardId, Version};
 use tidemark_line_protocol::{Options, Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 

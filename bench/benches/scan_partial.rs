@@ -8,7 +8,7 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
-use tidemark_engine::data::{Column, ColumnData, Window, kernel};
+use tidemark_engine::data::{Column, ColumnData, Version, Window, kernel};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::scan::Scan;

@@ -83,7 +83,7 @@ fn cached_rows_are_listed_but_unreadable_until_there_is_memory_for_them() {
 
     drop(taken);
     assert_eq!(exported_contents(&source), model_of(&[write(1, 1), write(2, 2)]));
-    let is_released = || pools[0].reserve(pools[0].max()).is_ok();
+    let is_released = || pools[0].try_reserve(pools[0].limit()).is_ok();
     assert!(!is_released());
     run(&source.store, source.store.background_step(1_000 * NOW, 1)).expect("background work failed");
     assert!(is_released());

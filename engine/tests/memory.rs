@@ -355,7 +355,7 @@ fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
         while write(&store, &points(round), SECOND, SECOND).await.is_ok() {
             round += 1;
         }
-        assert!(!store.pools().write.is_full(), "the pool should be nearly full, but not full");
+        assert!(store.pools().write.free() > 0, "the pool should be nearly full, but not full");
         let writes = shard_writes(&points(round), SECOND);
         let mut waiting = pin!(store.wait_for_capacity(&writes));
         assert!(poll_once(&mut waiting).await.is_none());

@@ -62,7 +62,8 @@ proptest! {
         let (backup, mut replicas) = (backup_of(&backed_up), [Replica::new(1), Replica::new(2)]);
         let first = first.index(events.len());
         let arrivals = [first, first + delay.index(events.len() - first)];
-        let restore_version = replace.then(|| Version::new(version(newer_than.index(events.len())).timestamp, u64::MAX));
+        let newer_than = version(newer_than.index(events.len())).timestamp;
+        let restore_version = replace.then_some(Version::new(newer_than, u64::MAX));
         let restore = |shard| Restore { shard, version: restore_version, ..Restore::new(&backup, 7) };
         let mut restores = Vec::from_iter(shards().into_iter().map(restore));
         for (replica, arrival) in replicas.iter().zip(arrivals) {

@@ -115,7 +115,7 @@ fn replay_snapshots_when_the_index_pool_is_full() {
     smaller.pools.index_bytes = before.stats().index_bytes_now / 2;
     let store = block_on(open(&disk.crash(), smaller)).expect("open failed");
     assert_eq!(normalized(run(&store, read_all(&store)).expect("read failed")), normalized(model));
-    assert!(store.stats().index_bytes_now < store.pools().index.max());
+    assert!(store.stats().index_bytes_now < store.pools().index.limit());
 }
 
 #[test]

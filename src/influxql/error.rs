@@ -78,7 +78,7 @@ impl ParseError {
 
     /// Like [`new`](Self::new), but keeps all of the message.
     pub(super) fn untruncated(message: String) -> Self {
-        Self { message, quoted_token: None, valid_bytes: 0 }
+        Self { message, quoted_token: None, valid_bytes: 0, is_unexpected_end: false }
     }
 
     /// Returns whether the message quotes the token at `position`.

@@ -5,7 +5,7 @@
 //! | Account | Limits | When it is full |
 //! |---|---|---|
 //! | [`Pool`] | One use of memory on one core, such as the cache or request bodies | Fails, or waits |
-//! | [`QueryAccount`] | One query, on all cores, within the node's [`QueryPool`] | Fails; only admission waits |
+//! | [`QueryAccount`] | One query on all cores, within the [`QueryPool`] | Fails; only admission waits |
 //!
 //! Other crates add accounts that apply a rule of their own. All waiters stand in a [`WaitQueue`], and
 //! [`Pool::try_lend`] is the only way for one pool to use the room of another.

@@ -1,5 +1,6 @@
-//! Encoding of a point's values, in parsers and in batches. They are concatenated without type tags, because the row layout gives the
-//! types. A *row layout* is a measurement plus the ordered list of fields that a row has.
+//! Encoding of a point's values, in parsers and in batches. They are concatenated without type tags, because
+//! the row layout gives the types. A *row layout* is a measurement plus the ordered list of fields that a row
+//! has.
 
 use crate::value::{FieldType, Value};
 use crate::varint::{put_prefixed, put_varint, take_prefixed, take_varint, unzigzag, zigzag};

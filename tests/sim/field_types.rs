@@ -47,7 +47,7 @@ async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
     let layout = builder.add_layout(b"m", [(value.field_type(), &b"v"[..])].into_iter());
     put_value(&mut values, &value);
     builder.add_row(series, layout, time, &values);
-    let (cores, (timestamp, node_id)) = (node.cores(), node.cores().next_version());
+    let (cores, Version { timestamp, issuer: node_id }) = (node.cores(), node.cores().next_version());
     let mut batch = builder.finish(timestamp, node_id);
     batch.mark_types_checked();
     let meta = cores.view().current();

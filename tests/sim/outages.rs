@@ -119,7 +119,7 @@ fn writes_after_restart_with_a_clock_set_back_are_replicated() {
             world.set_clock(1, -100_000);
             let restart = async {
                 world.start(1, 1).await.expect("failed to start the node");
-                assert!(node(&world, 1).cores().start_timestamp() > before.0);
+                assert!(node(&world, 1).cores().start_timestamp() > before.timestamp);
                 node(&world, 1).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
             };
             zip(world.isolate(1, partition_time), restart).await;

@@ -10,7 +10,7 @@ use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
 use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::data::binary::{decode_prefix, encode};
-use tidemark_engine::data::{Column, ShardRef};
+use tidemark_engine::data::{Column, ShardRef, Version};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::tsm::TsmWriter;

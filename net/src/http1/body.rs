@@ -1,7 +1,7 @@
 //! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
-//! A body is charged as it arrives, and waits if its [pool](tidemark_memory::Pool) is busy. It claims its length, or a
-//! quarter of the pool if that is unknown. Limits also apply to the decompressed size.
+//! A body is charged as it arrives, and waits if its [pool](tidemark_memory::Pool) is busy. It claims its
+//! length, or a quarter of the pool if that is unknown. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
 use std::io::{self, Write};

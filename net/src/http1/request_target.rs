@@ -8,8 +8,8 @@
 
 use http::Request;
 use http::request::Parts;
-use tidemark_memory::Reservation;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode_byte};
+use tidemark_memory::Reservation;
 
 use crate::budget::{Budget, ConnectionAccount, Usage};
 use crate::error::{Error, Result};

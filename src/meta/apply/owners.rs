@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 
 use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_group_mut};
 use crate::command::NewOwner;

@@ -178,7 +178,7 @@ mod tests {
         let clocks = [0, 1, 2].map(|core| Clock::new(shared.clone(), core, 1, 1_000, 0));
         let issued: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
         assert!(issued.is_sorted_by(|earlier, later| earlier.timestamp < later.timestamp), "{issued:?}");
-        assert!(issued.into_iter().all(|(_, issuer)| issuer & ((1 << NODE_BITS) - 1) == 1));
+        assert!(issued.into_iter().all(|Version { issuer, .. }| issuer & ((1 << NODE_BITS) - 1) == 1));
     }
 
     fn history(number: u64, started_at: u64, last_mismatch: u64) -> ClockHistory {

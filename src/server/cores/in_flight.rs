@@ -81,10 +81,10 @@ mod tests {
     fn oldest_in_flight_timestamp_is_tracked_per_node() {
         let in_flight = InFlightWrites::default();
         let [node_1, node_2] = [1, 2].map(NodeId);
-        let first = in_flight.begin(node_1, (5, 1));
-        let second = in_flight.begin(node_1, (5, 1));
-        let _other = in_flight.begin(node_2, (7, 1));
-        let later = in_flight.begin(node_1, (9, 1));
+        let first = in_flight.begin(node_1, Version::new(5, 1));
+        let second = in_flight.begin(node_1, Version::new(5, 1));
+        let _other = in_flight.begin(node_2, Version::new(7, 1));
+        let later = in_flight.begin(node_1, Version::new(9, 1));
         assert_eq!(in_flight.oldest(), BTreeMap::from([(node_1, 5), (node_2, 7)]));
         drop(first);
         assert_eq!(in_flight.oldest()[&node_1], 5);

@@ -34,7 +34,8 @@ impl Throttle {
         }
     }
 
-    /// Waits for a permit to run one write, if they are limited. Fails if the queue is full or the wait times out.
+    /// Waits for a permit to run one write, if they are limited. Fails if the queue is full or the wait times
+    /// out.
     pub(crate) async fn acquire(&self, runtime: &Runtime) -> Result<Option<Reservation>, ApiError> {
         let Some(permits) = &self.permits else { return Ok(None) };
         if let Ok(permit) = permits.try_reserve(1) {

@@ -31,7 +31,7 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
-use tidemark_meta::codec::{decode_command, encode_meta_for, UNKNOWN_COMMAND};
+use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 

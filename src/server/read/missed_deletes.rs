@@ -100,7 +100,7 @@ fn without_overlaps(mut ranges: Vec<TimeRange>) -> Vec<TimeRange> {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::data::DatabaseId;
+    use tidemark_engine::data::{DatabaseId, Version};
     use tidemark_meta::{DeleteTarget, PendingDelete};
 
     use super::*;

@@ -56,7 +56,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_memory::{QueryAccount, Urgency};
-use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, ShardInfo, Feature};
+use tidemark_meta::{ClusterMeta, Feature, GroupIndex, RetentionPolicyInfo, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;

@@ -179,7 +179,7 @@ mod tests {
 
     use futures_lite::future::block_on;
     use tidemark_config::EffectiveConfig;
-    use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+    use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
     use tidemark_engine::stats::ShardWrites;
     use tidemark_meta::ShardInfo;
 

@@ -96,8 +96,8 @@ impl BufferPool {
         true
     }
 
-    /// Replaces a write's charge with a loan from the pool for bodies, because sending early would cost a disk
-    /// sync for each step. Refuses a write that has no room for another step.
+    /// Replaces a write's charge with a loan from the pool for bodies, because sending early would cost a
+    /// disk sync for each step. Refuses a write that has no room for another step.
     #[cold]
     pub(super) fn borrow_for(&self, memory: &mut Reservation) -> Option<Reservation> {
         if memory.bytes() > self.bodies.allowance() / 8 * 3 {

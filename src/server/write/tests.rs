@@ -2,14 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use tidemark_engine::Error;
+use tidemark_engine::data::{Batch, DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
+use tidemark_engine::index::fields::FieldTypeConflict;
+use tidemark_engine::store::{DropReason, WriteOutcome};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, MetaError, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use futures_lite::future::block_on;
-use tidemark_engine::Error;
-use tidemark_engine::data::{Batch, DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
-use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 use tidemark_model::FieldType;
 
 use super::*;

@@ -42,7 +42,8 @@ def arm64(name: str, steps: str, short: str = "") -> Part:
 
 def packaged(name: str, lane: Lane, command: str, short: str = "", slow_status: int | None = None) -> Part:
     """Returns a part that tests the programs that are released."""
-    return Part(name, lane, f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}", "dist", slow_status, short)
+    command = f"TIDEMARK_BINARY=$TARGET_DIR/dist/tidemarkd {command}"
+    return Part(name, lane, command, "dist", slow_status, short)
 
 
 def shortened(part: Part) -> Part:

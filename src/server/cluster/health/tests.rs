@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_meta::OwnerState::{self, Joining, Leaving, Serving};
 use tidemark_meta::{
     ClusterMeta, DatabaseInfo, NodeInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::{Command, Feature, OwnerState};
-use tidemark_runtime::{Priority, PlainError};
+use tidemark_runtime::{PlainError, Priority};
 
 use super::move_rate::{MoveRate, Rank};
 use super::transfer;

@@ -187,7 +187,10 @@ mod tests {
         /// Delivers a request to the core, and returns the response without passing it to the leader.
         fn send_request(&mut self) -> Vec<LatePointsReport> {
             self.clock += 1;
-            self.core.exchange(self.leader.request(&[watch(100)]), (self.clock, 1)).into_iter().collect()
+            self.core
+                .exchange(self.leader.request(&[watch(100)]), Version::new(self.clock, 1))
+                .into_iter()
+                .collect()
         }
 
         /// Performs an exchange, and returns the start of each range that is new to the leader.

@@ -327,7 +327,7 @@ mod tests {
             apply(&mut meta, &node).expect("failed to apply the command");
         }
         let (database, measurement, version) =
-            ("db".into(), Some(measurement.into()), ((at * HOUR) as u64, 1));
+            ("db".into(), Some(measurement.into()), Version::new((at * HOUR) as u64, 1));
         meta.removals =
             vec![Removal { database, retention_policy: None, measurement, time, version, last_shard: None }]
                 .into();
@@ -340,7 +340,7 @@ mod tests {
         let check = |field: &str, meta: ClusterMeta, expected: &[TimeRange]| {
             let query = definition(&format!("SELECT {field} INTO db.rp.n FROM db.rp.m GROUP BY time(1h)"));
             let mut progress = Progress::default();
-            progress.replica_ranges.add(hours(0, 10), (50 * HOUR as u64, 1));
+            progress.replica_ranges.add(hours(0, 10), Version::new(50 * HOUR as u64, 1));
             progress.remove_deleted(&query, &meta);
             assert_eq!(progress.all_ranges().as_slice(), expected, "{field} {:?}", meta.removals);
         };
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn delete_does_not_cancel_windows_that_end_after_it() {
         let mut progress = Progress::default();
-        progress.replica_ranges.add(hours(0, 10), (HOUR as u64, 1));
+        progress.replica_ranges.add(hours(0, 10), Version::new(HOUR as u64, 1));
         progress.remove_deleted(&definition(SUM), &meta_with_delete("m", TimeRange::ALL, 6));
         assert_eq!(progress.all_ranges().as_slice(), [hours(6, 10)]);
     }
@@ -368,8 +368,8 @@ mod tests {
     fn progress_with_late_rows() -> Progress {
         let mut progress = Progress { last_run: Some(50 * HOUR), ..Progress::default() };
         progress.pending_ranges.add(hours(0, 1));
-        progress.replica_ranges.add(hours(1, 2), (49 * HOUR as u64, 1));
-        progress.replica_ranges.add(hours(2, 3), (52 * HOUR as u64, 1));
+        progress.replica_ranges.add(hours(1, 2), Version::new(49 * HOUR as u64, 1));
+        progress.replica_ranges.add(hours(2, 3), Version::new(52 * HOUR as u64, 1));
         progress
     }
 

@@ -89,8 +89,16 @@ fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
     tracker.replace_watches(vec![watch(100)]);
     let mut recorder =
         ReplicaRecorder { tracker: &tracker, written: vec![(watch(100), VersionedRanges::default())] };
-    recorder.add_rows(b"m", &[(5, (1, 0)), (7, (3, 0)), (105, (2, 0)), (115, (4, 0))]);
-    recorder.add_rows(b"other", &[(50, (1, 0))]);
+    recorder.add_rows(
+        b"m",
+        &[
+            (5, Version::new(1, 0)),
+            (7, Version::new(3, 0)),
+            (105, Version::new(2, 0)),
+            (115, Version::new(4, 0)),
+        ],
+    );
+    recorder.add_rows(b"other", &[(50, Version::new(1, 0))]);
     assert_eq!(tracker.replace_watches(vec![watch(110)]), []);
     recorder.on_stored(0);
     let replica_ranges =

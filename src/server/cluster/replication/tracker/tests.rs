@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use tidemark_engine::data::Version;
 use tidemark_engine::data::coverage::{Span, Stream};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{Command, DeleteTarget, RetentionPolicySpec, ShardInfo};
@@ -381,13 +382,13 @@ fn later_delete_does_not_hide_a_missed_one() {
         apply(&mut cluster.meta, &Command::AcknowledgeDelete { id, applied_by })
             .expect("failed to acknowledge");
         if timestamp == 30 {
-            cluster.nodes[0].state.coverage.add(Span::standalone((30, 2), b""));
+            cluster.nodes[0].state.coverage.add(Span::standalone(Version::new(30, 2), b""));
         }
         assert_eq!(cluster.steps(5).0, ClusterProgress::MAX_STALENESS);
     }
     cluster.nodes[1].incarnation = Some(2);
     assert_eq!(cluster.steps(1).0, ClusterProgress::MAX_STALENESS, "the other replica lacks it too");
-    cluster.nodes[0].state.coverage.add(Span::standalone((20, 2), b""));
+    cluster.nodes[0].state.coverage.add(Span::standalone(Version::new(20, 2), b""));
     assert_eq!(cluster.steps(1).0, 0);
 }
 
