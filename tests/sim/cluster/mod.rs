@@ -17,6 +17,7 @@ mod names;
 mod operations;
 mod run;
 mod scenario;
+mod situations;
 mod timeline;
 mod workload;
 mod world;
@@ -66,31 +67,13 @@ fn cluster_survives_random_faults() {
 #[test]
 fn cluster_survives_random_operations() {
     let mut expected = Operation::ALL.map(|(_, name, _)| name).to_vec();
+    expected.extend([Fault::Unreachable, Fault::RestartIsolated, Fault::DiskSlow].map(Fault::name));
     // Among hundreds of shorter runs, one would miss a case by chance.
     if env_number("TIDEMARK_CLUSTER_SEEDS", DEFAULT_SEEDS) >= DEFAULT_SEEDS {
         expected.extend(operations::EXPECTED_CASES);
     }
     with_large_stack(move || {
         run_seeds("cluster_survives_random_operations", Scenario::with_operations, &expected)
-    });
-}
-
-#[test]
-fn cluster_survives_operations_that_once_failed() {
-    with_large_stack(|| {
-        for (seed, situation) in [
-            (1644, "hints for a new owner whose disk has stalled"),
-            (3596, "the only voter is cut off at the end of a decommission"),
-            (8603, "the first peer joins during a snapshot"),
-            (9585, "a replaced owner is cut off from the leader"),
-            (12474, "the WAL of a wiped node has the only copy of a write"),
-            (16795, "repairs have failed on a full disk"),
-            (18988, "a query on a node that has just been removed"),
-        ] {
-            let violations =
-                run_seed(seed, Scenario::with_operations(seed), &Options::default()).violations.take();
-            assert!(violations.is_empty(), "seed {seed} ({situation}): {violations:?}");
-        }
     });
 }
 

@@ -17,6 +17,7 @@ use super::faults::Fault;
 use super::history::History;
 use super::operations::Operation;
 use super::scenario::Scenario;
+use super::situations;
 use super::timeline::Timeline;
 use super::world::World;
 use crate::oracle::Random;
@@ -136,6 +137,9 @@ impl Run {
         }
         runtime.spawn(Priority::Control, Rc::clone(self).monitor(fork()));
         runtime.spawn(Priority::Control, health::watch(Rc::clone(self), Random::new(self.seed)));
+        if let Some(situation) = self.scenario.situation {
+            runtime.spawn(Priority::Control, situations::watch(Rc::clone(self), situation));
+        }
         self.sleep_ms(intensity.warm_up_ms).await;
         if operations.is_empty() {
             for _ in 0..1 + random.below(2) {

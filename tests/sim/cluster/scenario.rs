@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::faults::Fault;
 use super::operations::Operation;
+use super::situations::Situation;
 use super::world::Shape;
 use crate::oracle::Random;
 
@@ -67,6 +68,8 @@ pub struct Scenario {
     pub faults: Vec<Fault>,
     /// The first is always possible. The second is skipped if the first has made it impossible.
     pub operations: Vec<Operation>,
+    /// What the seed is meant to reach, if anything.
+    pub situation: Option<Situation>,
 }
 
 impl Scenario {
@@ -83,6 +86,7 @@ impl Scenario {
             intensity: HEAVY,
             faults: faults.filter(|fault| *fault != Fault::DeleteHints || seed.is_multiple_of(4)).collect(),
             operations: Vec::new(),
+            situation: None,
         }
     }
 
@@ -107,8 +111,6 @@ impl Scenario {
         let damage = random.below(8);
         let is_allowed = |fault: &Fault| match fault {
             Fault::Clone => false,
-            // These would change the schedules of the seeds that once failed.
-            Fault::Unreachable | Fault::RestartIsolated | Fault::DiskSlow => false,
             Fault::DeleteHints => damage == 0,
             fault => damage < 4 || !fault.destroys_data(),
         };
@@ -121,6 +123,27 @@ impl Scenario {
             intensity: LIGHT,
             faults: Fault::ALL.into_iter().map(|(fault, _, _)| fault).filter(is_allowed).collect(),
             operations,
+            situation: None,
+        }
+    }
+
+    /// Runs one operation under the given faults, which last long enough to overlap its later stages.
+    pub fn leading_to(
+        situation: Situation,
+        nodes: usize,
+        replicas: usize,
+        operation: Operation,
+        faults: &[Fault],
+    ) -> Self {
+        Self {
+            shape: Shape { nodes, meta_nodes: 0, hint_max_age: None },
+            nodes,
+            replicas,
+            zones: 0,
+            intensity: Intensity { fault_max_ms: 12_000, ..LIGHT },
+            faults: faults.to_vec(),
+            operations: vec![operation],
+            situation: Some(situation),
         }
     }
 }

@@ -31,12 +31,15 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
         || run.scenario.faults.contains(&Fault::DeleteHints)
         || run.timeline.borrow().episodes.iter().any(|episode| episode.fault.destroys_data());
     let has_clock_step = run.timeline.borrow().episodes.iter().any(|it| it.fault == Fault::ClockSteps);
-    let reboots: u64 = run.nodes().map(|node| run.world.power_losses(node)).sum();
     let (audit, history) = (run.audit.borrow(), run.history.borrow());
     let has_drop = history.operations.iter().any(|it| matches!(it.action, Action::DropDatabase));
     let is_explained = |report: &LossReport| match report.cause {
-        // A second reboot can end a generation of the clock before it is compared.
-        LossCause::WrongClock => reboots > u64::from(!has_clock_step),
+        // A node suspects its clock if the others have rebooted with another one, or so often that it has
+        // missed a generation of theirs and cannot tell.
+        LossCause::WrongClock => {
+            let others = (0..run.world.shape.nodes).filter(|it| audit.indexes.get(&report.node) != Some(it));
+            others.map(|node| run.world.power_losses(node)).sum::<u64>() > u64::from(!has_clock_step)
+        }
         LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
     };
