@@ -1,16 +1,9 @@
 //! Parses and formats InfluxQL durations such as `1h30m`, `10s` and `4u`.
 
 use super::ParseError;
+pub use super::time_units::{DAY, MICROSECOND, MILLISECOND, MONTH_MAX, SECOND};
+pub(crate) use super::time_units::{HOUR, MINUTE, WEEK};
 
-pub const MICROSECOND: i64 = 1_000;
-pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
-pub const SECOND: i64 = 1_000 * MILLISECOND;
-pub(crate) const MINUTE: i64 = 60 * SECOND;
-pub(crate) const HOUR: i64 = 60 * MINUTE;
-pub const DAY: i64 = 24 * HOUR;
-pub(crate) const WEEK: i64 = 7 * DAY;
-/// The longest month, apart from clock changes.
-pub const MONTH_MAX: i64 = 31 * DAY;
 /// The longest calendar length, in months. Twice this length still fits in a duration.
 const MONTHS_MAX: i64 = 1_200;
 

@@ -20,6 +20,7 @@ pub mod regex;
 mod resolve;
 mod scanner;
 pub mod spans;
+mod time_units;
 mod token;
 
 #[cfg(test)]

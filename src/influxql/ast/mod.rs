@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 pub use expr::*;
 
-use crate::duration::MONTH_MAX;
+use crate::time_units::MONTH_MAX;
 
 /// Deepest nesting of expressions and subqueries the parser accepts.
 pub(crate) const DEPTH_MAX: usize = 100;

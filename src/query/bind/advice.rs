@@ -5,7 +5,7 @@ use tidemark_influxql::ast::{Expr, MeasurementName};
 use tidemark_influxql::truncate_for_error;
 
 use super::names::{Reference, Role};
-use super::scope::{Scope, Source};
+use super::scope::{Advice, Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
 use crate::compile::condition::has_alternative_times;
@@ -17,12 +17,6 @@ use crate::window::time_range;
 const MESSAGES_MAX: usize = 5;
 /// Comparing two names takes quadratic time.
 const SIMILAR_NAME_BYTES_MAX: usize = 100;
-
-pub(super) struct Advice {
-    pub message: String,
-    /// The name that the message reports as unknown.
-    unknown_name: Option<String>,
-}
 
 impl Scope<'_> {
     pub(super) fn wants_advice(&self) -> bool {

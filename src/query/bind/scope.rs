@@ -11,7 +11,6 @@ use tidemark_influxql::ast::{Measurement, MeasurementName};
 use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 
-use super::advice::Advice;
 use super::catalog::Catalog;
 use super::comparisons::Mismatch;
 use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
@@ -22,6 +21,12 @@ use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
 use crate::window::{MIN_TIME, Windows, time_range};
+
+pub(super) struct Advice {
+    pub message: String,
+    /// The name that the message reports as unknown.
+    pub unknown_name: Option<String>,
+}
 
 /// The approximate CPU cost of looking up one name in one source, in nanoseconds.
 const NAME_NS: u64 = 150;

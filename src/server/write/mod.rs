@@ -63,7 +63,7 @@ pub use local_cores::LocalCores;
 pub use rejects::RejectCollector;
 pub(crate) use rejects::Senders;
 pub use replicas::WriteCoordinator;
-pub use request::WriteRequest;
+pub use request::{WriteRequest, WriteSummary};
 pub use router::RoutedBatch;
 pub(crate) use streaming::StreamingWrite;
 pub use subscription_tap::SubscriberQueues;
@@ -73,12 +73,6 @@ pub type WriteBackend = WriteCoordinator<LocalCores>;
 
 /// A point that is further from the present is not from a live source.
 const LIVE_WITHIN_NS: u64 = 3_600_000_000_000;
-
-/// The result of a fully successful write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct WriteSummary {
-    pub points: u64,
-}
 
 /// The write path of one core.
 pub struct Writer<B> {

@@ -1,4 +1,4 @@
-//! A write request, and the lookup of its destination.
+//! A write request, its result, and the lookup of its destination.
 //!
 //! The names are resolved once, so all points of a write reach the same retention policy, even if it or its
 //! database is renamed in the meantime.
@@ -12,6 +12,12 @@ use super::consistency::Consistency;
 use super::error::WriteError;
 use super::router::RoutedBatch;
 use crate::cores::destination::Destination;
+
+/// The result of a fully successful write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct WriteSummary {
+    pub points: u64,
+}
 
 /// The destination and parsing options of a write.
 #[derive(Debug, Clone, Copy)]

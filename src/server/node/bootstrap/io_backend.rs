@@ -3,10 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidemark_config::Config;
+use tidemark_runtime::PlainError;
 use tidemark_runtime::core_thread::CoreThread;
+use tidemark_runtime::glommio;
 use tidemark_runtime::host::{self, Host};
 use tidemark_runtime::{LocalFuture, Runtime, epoll};
-use tidemark_runtime::{PlainError, glommio};
 
 /// Creates a core's main task on that core.
 pub(crate) type CoreEntry = Box<dyn FnOnce(Runtime) -> LocalFuture<()> + Send>;
