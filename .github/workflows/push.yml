@@ -24,6 +24,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      # scripts/lint installs actionlint with it.
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
 
   # What a newcomer runs, without root.

@@ -221,6 +221,7 @@ mod tests {
             (500, "node 2: corrupted: 1/2/000000001.tsm at byte 7: checksum", Corrupt),
             (503, "write failed: disk full: 7 bytes free", DiskFull),
             (503, "read-only: sync wal: Input/output error", ReadOnly),
+            (503, "read-only: corrupted: wal/0 at byte 7: checksum", ReadOnly),
             (400, "invalid request: unknown command", UnknownCommand),
             (503, "node a:8088 is waiting for its cluster: no leader", WaitingForCluster),
             (404, "database not found: \"d\"", DatabaseNotFound),

@@ -7,8 +7,8 @@
 //! | [`Pool`] | One use of memory on one core, such as the cache or request bodies | Fails, or waits |
 //! | [`QueryAccount`] | One query on all cores, within the [`QueryPool`] | Fails; only admission waits |
 //!
-//! Other crates add accounts that apply a rule of their own. All waiters stand in a [`WaitQueue`], and
-//! [`Pool::try_lend`] is the only way for one pool to use the room of another.
+//! Other crates add accounts that apply a rule of their own. Tasks wait for an account in a [`WaitQueue`].
+//! [`Pool::try_lend`] decides when one pool may lend its room to the user of another.
 //!
 //! This crate only counts. It must not know what the memory holds, and has no clock or runtime.
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency;
-use tidemark_engine::data::BatchBuilder;
+use tidemark_engine::data::{BatchBuilder, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::store::ShardWrite;
@@ -47,8 +47,8 @@ async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
     let layout = builder.add_layout(b"m", [(value.field_type(), &b"v"[..])].into_iter());
     put_value(&mut values, &value);
     builder.add_row(series, layout, time, &values);
-    let (cores, Version { timestamp, issuer: node_id }) = (node.cores(), node.cores().next_version());
-    let mut batch = builder.finish(timestamp, node_id);
+    let (cores, Version { timestamp, issuer }) = (node.cores(), node.cores().next_version());
+    let mut batch = builder.finish(timestamp, issuer);
     batch.mark_types_checked();
     let meta = cores.view().current();
     let group = meta

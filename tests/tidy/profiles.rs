@@ -1,7 +1,7 @@
 //! Checks Cargo's settings.
 
-/// `dist` inherits the exceptions that make `release` quick to build. Link-time optimization makes up for a
-/// level of 0, but keeps code small that was compiled to be.
+/// `dist` inherits the exceptions that make `release` quick to build. A crate that is optimized for size does
+/// work that matters, unlike those that are not optimized at all.
 #[test]
 fn packaged_build_optimizes_no_crate_for_size() {
     let manifest = include_str!("../../Cargo.toml");

@@ -2,19 +2,30 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 pub fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Returns the relative paths of all files that Git tracks or would track. It works in a source archive too,
-/// and so reads `.gitignore` itself, whose patterns must be `name`, `/directory/` or `*suffix`.
+/// Returns the relative paths of all files that Git tracks or would track.
 pub fn paths() -> Vec<String> {
+    let arguments = ["--git-dir=.git", "ls-files", "--cached", "--others", "--exclude-standard"];
+    let output = Command::new("git").args(arguments).current_dir(root()).output().ok();
+    let Some(output) = output.filter(|output| output.status.success()) else { return paths_without_git() };
+    let list = String::from_utf8_lossy(&output.stdout);
+    list.lines().filter(|path| root().join(path).is_file()).map(str::to_owned).collect()
+}
+
+/// Lists a source archive. It understands the patterns `name`, `/directory/` and `*suffix` in `.gitignore`.
+fn paths_without_git() -> Vec<String> {
     let is_ignored = |path: &str, name: &str| {
-        include_str!("../../.gitignore").lines().chain([".git"]).any(|pattern| match pattern.split_at(1) {
-            ("/", directory) => directory.trim_end_matches('/') == path,
-            ("*", suffix) => name.ends_with(suffix),
-            _ => pattern == name,
+        include_str!("../../.gitignore").lines().chain([".git"]).any(|pattern| {
+            match pattern.split_at_checked(1) {
+                Some(("/", directory)) => directory.trim_end_matches('/') == path,
+                Some(("*", suffix)) => name.ends_with(suffix),
+                _ => pattern == name,
+            }
         })
     };
     let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
@@ -97,6 +108,14 @@ pub fn product_code(text: &str) -> String {
         }
     }
     code
+}
+
+#[test]
+fn listing_without_git_has_every_file() {
+    let listed = paths_without_git();
+    let missing = Vec::from_iter(paths().into_iter().filter(|path| listed.binary_search(path).is_err()));
+    assert_none(&missing, "these files would not be checked in a source archive");
+    assert!(!listed.iter().any(|path| path.starts_with("target/") || path.starts_with(".git/")));
 }
 
 #[test]

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_group_mut};
 use crate::command::NewOwner;
@@ -194,6 +194,8 @@ fn is_under_replicated(group: &ShardGroupInfo, replicas: usize) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use tidemark_engine::data::Version;
+
     use super::*;
     use crate::Command;
     use crate::apply::apply;

@@ -32,7 +32,7 @@ use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
 use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for};
-use tidemark_meta::{Command, MetaError};
+use tidemark_meta::{Command, Feature, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
 use super::origin::is_cross_site;
@@ -96,7 +96,9 @@ impl Http {
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
             "catalogue" if is_get => {
                 self.cores.catch_up().await;
-                let (format, level) = (version_parameter(head, "format")?, version_parameter(head, "level")?);
+                let format = version_parameter(head, "format")?;
+                // Release 992af534 takes any value for its own level.
+                let level = version_parameter(head, "level").unwrap_or(Feature::CatchUps.level());
                 encode_meta_for(&self.cores.view().current(), format, level)
             }
             "catalogue" => {

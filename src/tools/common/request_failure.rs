@@ -109,6 +109,25 @@ mod tests {
 
     use super::*;
 
+    /// An error within a query result has no header, so rewording one would change what the tools do.
+    #[test]
+    fn current_messages_of_query_errors_have_their_kinds() {
+        use tidemark_meta::MetaError;
+        use tidemark_query::error::QueryError;
+        let (requested, max) = (9, 8);
+        for (error, expected) in [
+            (QueryError::Overloaded, ErrorKind::Busy),
+            (QueryError::Timeout, ErrorKind::TimeLimit),
+            (QueryError::TooManyPoints { requested, max }, ErrorKind::TimeLimit),
+            (QueryError::TooManySeries { requested, max }, ErrorKind::SeriesLimit),
+            (QueryError::MemoryLimitExceeded { requested, max }, ErrorKind::SeriesLimit),
+            (MetaError::DatabaseNotFound("d".into()).into(), ErrorKind::DatabaseNotFound),
+            (MetaError::RetentionPolicyExists.into(), ErrorKind::AlreadyExists),
+        ] {
+            assert_eq!(ErrorKind::of_message(&error.to_string()), expected, "{error}");
+        }
+    }
+
     fn target(host: &str) -> Target {
         let address = Address::parse(host, false).expect("invalid address");
         Target { address, unix: None, unsafe_ssl: false, username: String::new(), password: String::new() }

@@ -27,6 +27,11 @@ class Part:
     # What `--short` appends to the command.
     short_arguments: str = ""
 
+    @property
+    def hours_max(self) -> int:
+        """A part that hangs must not block its lane forever. Only one that can be shortened may take days."""
+        return 72 if self.short_arguments else 3
+
 
 def long(name: str, lane: Lane, short: str = "", setting: str = "") -> Part:
     """Returns a part of scripts/test-long at its default length. `short` has the arguments of a short run."""
@@ -47,7 +52,7 @@ def packaged(name: str, lane: Lane, command: str, short: str = "", slow_status: 
 
 
 def shortened(part: Part) -> Part:
-    return replace(part, command=f"{part.command} {part.short_arguments}".strip())
+    return replace(part, command=f"{part.command} {part.short_arguments}".strip(), short_arguments="")
 
 
 # The seeds of the simulations differ from those of scripts/test.

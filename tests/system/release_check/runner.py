@@ -12,8 +12,6 @@ from .parts import Lane, Part
 
 # The time that an interrupted part gets to stop its servers and unmount its file systems.
 CLEANUP_SECONDS = 20
-# A part that hangs must not block its lane forever.
-PART_SECONDS_MAX = 72 * 3600
 
 
 class Job:
@@ -26,7 +24,7 @@ class Job:
             )
 
     def has_ended(self) -> bool:
-        if time.monotonic() - self.begun > PART_SECONDS_MAX:
+        if time.monotonic() - self.begun > self.part.hours_max * 3600:
             self.process.terminate()
         return self.process.poll() is not None
 

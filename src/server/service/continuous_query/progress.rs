@@ -298,7 +298,7 @@ fn affects(removal: &Removal, source: &QualifiedMeasurement) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::data::{DatabaseId, NodeId};
+    use tidemark_engine::data::{DatabaseId, NodeId, Version};
     use tidemark_meta::apply::apply;
     use tidemark_meta::{Command, ContinuousQueryInfo};
 

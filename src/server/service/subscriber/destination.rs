@@ -223,17 +223,9 @@ async fn send_datagrams(socket: &UdpSocket, address: SocketAddr, lines: &Lines) 
 
 /// Builds a Basic `Authorization` header value from a URL's percent-encoded `user:password`.
 fn basic_auth_header(credentials: &str) -> String {
-    let mut encoded = credentials.as_bytes().to_vec();
-    // Released versions read `%+A` as `%0A`.
-    for (at, _) in credentials.match_indices("%+") {
-        if encoded.get(at + 2).is_some_and(u8::is_ascii_hexdigit) {
-            encoded[at + 1] = b'0';
-        }
-    }
-    if !credentials.contains(':') {
-        encoded.push(b':');
-    }
-    format!("Basic {}", BASE64_STANDARD.encode(percent_decode(&encoded).decode_utf8_lossy().as_bytes()))
+    let (decoded, colon) =
+        (percent_decode(credentials.as_bytes()), if credentials.contains(':') { "" } else { ":" });
+    format!("Basic {}", BASE64_STANDARD.encode(format!("{}{colon}", decoded.decode_utf8_lossy())))
 }
 
 /// Splits `lines` into datagrams at line boundaries.
@@ -304,7 +296,7 @@ mod tests {
             ("me:a:b+c", "me:a:b+c"),
             ("%C3%a9:%2541", "é:%41"),
             ("%4:%zz%", "%4:%zz%"),
-            ("me:%+A%+z%-1%+", "me:\n%+z%-1%+"),
+            ("me:%+A%+z%-1%+", "me:%+A%+z%-1%+"),
             ("%C3:%A9", "\u{fffd}:\u{fffd}"),
         ] {
             let expected = format!("Basic {}", BASE64_STANDARD.encode(expected));
