@@ -140,11 +140,19 @@ impl Run {
         }
     }
 
+    /// Waits until the next fault should begin, and returns its node.
+    async fn wait_for_victim(&self, random: &mut Random) -> Option<usize> {
+        if let Some(situation) = self.scenario.situation {
+            return situation.wait_for_trigger(self).await;
+        }
+        self.sleep_ms(random.below(self.scenario.intensity.round_start_ms)).await;
+        self.nodes().nth(random.below(self.nodes().len() as u64) as usize)
+    }
+
     async fn inject(self: Rc<Self>, fault: Fault, mut random: Random) -> Verdict {
         let intensity = &self.scenario.intensity;
-        self.sleep_ms(random.below(intensity.round_start_ms)).await;
-        let mut others = Vec::from_iter(self.nodes());
-        let node = others.remove(random.below(others.len() as u64) as usize);
+        let Some(node) = self.wait_for_victim(&mut random).await else { return Ok(()) };
+        let others = Vec::from_iter(self.nodes().filter(|other| *other != node));
         let peer = others.get(random.below(others.len() as u64) as usize).copied().unwrap_or(node);
         let is_long = random.below(intensity.faults_per_long_fault) == 0;
         let duration_max_ms = if is_long { intensity.long_fault_max_ms } else { intensity.fault_max_ms };

@@ -17,7 +17,6 @@ use super::faults::Fault;
 use super::history::History;
 use super::operations::Operation;
 use super::scenario::Scenario;
-use super::situations;
 use super::timeline::Timeline;
 use super::world::World;
 use crate::oracle::Random;
@@ -138,7 +137,7 @@ impl Run {
         runtime.spawn(Priority::Control, Rc::clone(self).monitor(fork()));
         runtime.spawn(Priority::Control, health::watch(Rc::clone(self), Random::new(self.seed)));
         if let Some(situation) = self.scenario.situation {
-            runtime.spawn(Priority::Control, situations::watch(Rc::clone(self), situation));
+            runtime.spawn(Priority::Control, situation.watch(Rc::clone(self)));
         }
         self.sleep_ms(intensity.warm_up_ms).await;
         if operations.is_empty() {

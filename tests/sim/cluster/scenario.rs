@@ -127,22 +127,16 @@ impl Scenario {
         }
     }
 
-    /// Runs one operation under the given faults, which last long enough to overlap its later stages.
-    pub fn leading_to(
-        situation: Situation,
-        nodes: usize,
-        replicas: usize,
-        operation: Operation,
-        faults: &[Fault],
-    ) -> Self {
+    /// Runs a decommission under the situation's one fault.
+    pub fn leading_to(situation: Situation, nodes: usize, replicas: usize) -> Self {
         Self {
             shape: Shape { nodes, meta_nodes: 0, hint_max_age: None },
             nodes,
             replicas,
             zones: 0,
-            intensity: Intensity { fault_max_ms: 12_000, ..LIGHT },
-            faults: faults.to_vec(),
-            operations: vec![operation],
+            intensity: Intensity { faults_per_round_max: 1, fault_max_ms: 20_000, ..LIGHT },
+            faults: vec![situation.fault],
+            operations: vec![Operation::Decommission],
             situation: Some(situation),
         }
     }

@@ -1,84 +1,103 @@
 //! Rare situations in which the cluster once failed, and the scenarios that lead to them.
 //!
-//! A fixed seed would lose its situation whenever the server's timing changes. Each test therefore runs seeds
-//! with only the faults that the situation needs, until it has seen the situation several times.
+//! A fixed seed would lose its situation whenever the server's timing changes. Each test therefore injects
+//! its fault at the right stage of a decommission, and tries seeds until it has seen the situation.
 
 use std::rc::Rc;
 
 use tidemark_engine::data::NodeId;
-use tidemark_meta::{ClusterMeta, LossCause, OwnerState, ShardInfo};
+use tidemark_meta::{LossCause, OwnerState, ShardInfo};
 
 use super::faults::Fault;
-use super::operations::Operation;
 use super::run::{Options, Run};
 use super::scenario::Scenario;
 use super::{run_seed, with_large_stack};
 
 const OCCURRENCES: usize = 3;
-const SEEDS_MAX: u64 = 300;
-const WATCH_MS: u64 = 20;
+const SEEDS_MAX: u64 = 80;
+const WATCH_MS: u64 = 10;
+/// A decommission without faults takes a few seconds.
+const TRIGGER_TIMEOUT_MS: u64 = 20_000;
 const EVENT: &str = "situation";
 
-/// Returns whether a node, given by its index and its ID, is in a situation.
-pub type Situation = fn(&Run, usize, NodeId) -> bool;
+/// A condition on a node, which is given by its index and its ID.
+type Condition = fn(&Run, usize, NodeId) -> bool;
+
+#[derive(Clone, Copy)]
+pub struct Situation {
+    pub fault: Fault,
+    /// The fault begins on the first node that meets this.
+    trigger: Condition,
+    /// Some node must meet this.
+    expected: Condition,
+}
 
 #[test]
 fn new_owner_whose_disk_stalls_gets_its_hints() {
-    check(3, 2, &[Fault::DiskStalls], |run, node, id| {
-        has_had(run, node, Fault::DiskStalls, 2) && is_joining(run, id)
-    });
+    let expected: Condition = |run, node, id| has_fault_for(run, node, 2) && is_joining(run, node, id);
+    check(3, 2, Situation { fault: Fault::DiskStalls, trigger: is_joining, expected });
 }
 
 #[test]
 fn repairs_resume_after_they_have_failed_on_a_full_disk() {
-    check(3, 2, &[Fault::DiskFull], |run, node, id| {
-        has_had(run, node, Fault::DiskFull, 5) && is_joining(run, id)
-    });
+    let expected: Condition = |run, node, id| has_fault_for(run, node, 5) && is_joining(run, node, id);
+    check(3, 2, Situation { fault: Fault::DiskFull, trigger: is_joining, expected });
 }
 
 #[test]
 fn only_voter_is_cut_off_at_the_end_of_a_decommission() {
-    check(3, 1, &[Fault::Isolate], |run, node, id| {
-        let Some(running) = run.world.running(node) else { return false };
-        has_had(run, node, Fault::Isolate, 0)
-            && running.node.voters_and_leader() == (1, Some(id))
-            && running.node.cores().view().current().nodes.len() == 3
-    });
+    fn is_only_voter_of_three(run: &Run, node: usize, id: NodeId) -> bool {
+        run.world.running(node).is_some_and(|it| {
+            let meta = it.node.cores().view().current();
+            it.node.voters_and_leader() == (1, Some(id))
+                && meta.nodes.len() == 3
+                && !meta.topology.decommissioning.is_empty()
+        })
+    }
+    let expected: Condition =
+        |run, node, id| has_fault_for(run, node, 5) && is_only_voter_of_three(run, node, id);
+    check(3, 2, Situation { fault: Fault::Isolate, trigger: is_only_voter_of_three, expected });
 }
 
 #[test]
 fn replaced_owner_that_is_cut_off_reports_no_loss() {
-    check(4, 2, &[Fault::Isolate, Fault::LinkDown], |run, node, id| {
-        let is_replaced = |shard: &ShardInfo| shard.replaced_owners().any(|owner| owner == id);
-        is_cut_off(run, node) && any_shard(&run.audit.borrow().meta, is_replaced)
-    });
+    fn is_replaced(run: &Run, _: usize, id: NodeId) -> bool {
+        any_shard(run, |shard| shard.replaced_owners().any(|owner| owner == id))
+    }
+    let expected: Condition = |run, node, id| has_fault_for(run, node, 5) && is_replaced(run, node, id);
+    check(4, 2, Situation { fault: Fault::Isolate, trigger: is_replaced, expected });
 }
 
 #[test]
-fn wiped_node_keeps_its_wal_while_it_is_decommissioned() {
-    check(3, 2, &[Fault::Wipe], |run, _, id| {
+fn node_that_loses_its_data_directory_during_a_decommission_copies_its_shards() {
+    let trigger: Condition = |run, node, _| {
+        let is_decommissioning = !run.audit.borrow().meta.topology.decommissioning.is_empty();
+        is_decommissioning && run.expendable_nodes.borrow().contains(&node)
+    };
+    let expected: Condition = |run, node, id| {
         let meta = &run.audit.borrow().meta;
         meta.losses.reports.iter().any(|it| (it.node, it.cause) == (id, LossCause::LostDataDirectory))
-            && meta.topology.is_decommissioning(id)
-            && is_joining(run, id)
-    });
+            && is_joining(run, node, id)
+    };
+    check(4, 2, Situation { fault: Fault::Wipe, trigger, expected });
 }
 
 #[test]
 fn node_that_has_not_heard_of_its_removal_warns_about_queries() {
-    check(4, 2, &[Fault::Isolate, Fault::LinkDown], |run, node, id| {
-        let Some(running) = run.world.running(node) else { return false };
-        let (own, newest) = (running.node.cores().view().current(), &run.audit.borrow().meta);
-        is_cut_off(run, node) && own.topology.drain_index(id).is_some() && newest.node(id).is_none()
-    });
+    fn is_unaware(run: &Run, node: usize, id: NodeId) -> bool {
+        let own = run.world.running(node).map(|it| it.node.cores().view().current());
+        own.is_some_and(|own| own.topology.drain_index(id).is_some())
+            && run.audit.borrow().meta.topology.was_decommissioned(id)
+    }
+    let expected: Condition = |run, node, id| has_fault_for(run, node, 2) && is_unaware(run, node, id);
+    check(4, 2, Situation { fault: Fault::Isolate, trigger: is_unaware, expected });
 }
 
-/// Decommissions one of `nodes` nodes under `faults`. Every seed must keep the guarantees.
-fn check(nodes: usize, replicas: usize, faults: &'static [Fault], situation: Situation) {
+/// Decommissions one of `nodes` nodes. Every seed must keep the guarantees.
+fn check(nodes: usize, replicas: usize, situation: Situation) {
     with_large_stack(move || {
         let has_situation = |seed: &u64| {
-            let scenario = Scenario::leading_to(situation, nodes, replicas, Operation::Decommission, faults);
-            let run = run_seed(*seed, scenario, &Options::default());
+            let run = run_seed(*seed, Scenario::leading_to(situation, nodes, replicas), &Options::default());
             let violations = run.violations.take();
             assert!(violations.is_empty(), "seed {seed} ({}): {violations:?}", run.summary());
             run.events.take().contains_key(EVENT)
@@ -89,33 +108,45 @@ fn check(nodes: usize, replicas: usize, faults: &'static [Fault], situation: Sit
     });
 }
 
-/// Records when any node is in the situation, until the workload ends.
-pub async fn watch(run: Rc<Run>, situation: Situation) {
-    while run.has_workload.get() {
-        run.observe_metadata();
-        let members = run.audit.borrow().indexes.clone();
-        if members.into_iter().any(|(id, node)| situation(&run, node, id)) {
-            return run.count(EVENT, 1);
+impl Situation {
+    /// Waits for the time of the fault, and returns its node.
+    pub async fn wait_for_trigger(self, run: &Run) -> Option<usize> {
+        for _ in 0..TRIGGER_TIMEOUT_MS / WATCH_MS {
+            if let Some(node) = find_node(run, self.trigger) {
+                return Some(node);
+            }
+            run.sleep_ms(WATCH_MS).await;
         }
-        run.sleep_ms(WATCH_MS).await;
+        None
+    }
+
+    /// Records whether the situation occurs before the workload ends.
+    pub async fn watch(self, run: Rc<Run>) {
+        while run.has_workload.get() {
+            if find_node(&run, self.expected).is_some() {
+                return run.count(EVENT, 1);
+            }
+            run.sleep_ms(WATCH_MS).await;
+        }
     }
 }
 
+fn find_node(run: &Run, condition: Condition) -> Option<usize> {
+    run.observe_metadata();
+    let audit = run.audit.borrow();
+    audit.indexes.iter().find(|(id, node)| condition(run, **node, **id)).map(|(_, node)| *node)
+}
+
 /// Returns whether a fault has affected a node for the last `seconds`.
-fn has_had(run: &Run, node: usize, fault: Fault, seconds: u64) -> bool {
+fn has_fault_for(run: &Run, node: usize, seconds: u64) -> bool {
     let window = run.now_ns().saturating_sub(seconds * 1_000_000_000)..=run.now_ns();
-    run.timeline.borrow().throughout(&window).any(|it| it.fault == fault && it.nodes.contains(&node))
+    run.timeline.borrow().throughout(&window).any(|episode| episode.nodes.contains(&node))
 }
 
-fn is_cut_off(run: &Run, node: usize) -> bool {
-    has_had(run, node, Fault::Isolate, 0) || has_had(run, node, Fault::LinkDown, 0)
+fn is_joining(run: &Run, _: usize, id: NodeId) -> bool {
+    any_shard(run, |shard| shard.owner(id).is_some_and(|owner| owner.state == OwnerState::Joining))
 }
 
-fn is_joining(run: &Run, id: NodeId) -> bool {
-    let is_joining = |shard: &ShardInfo| shard.owner(id).is_some_and(|it| it.state == OwnerState::Joining);
-    any_shard(&run.audit.borrow().meta, is_joining)
-}
-
-fn any_shard(meta: &ClusterMeta, matches: impl Fn(&ShardInfo) -> bool) -> bool {
-    meta.live_shards().any(|(_, shard)| matches(shard))
+fn any_shard(run: &Run, matches: impl Fn(&ShardInfo) -> bool) -> bool {
+    run.audit.borrow().meta.live_shards().any(|(_, shard)| matches(shard))
 }
