@@ -6,7 +6,7 @@ use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::tombstone::Predicate;
 use tidemark_engine::data::coverage::Span;
 use tidemark_engine::data::replica_state::SavedCoverage;
-use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, StringColumn};
+use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, StringColumn, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
@@ -171,7 +171,7 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         replayed: vec![(0, 17), (4, 1)],
         watermark: Version::new(5, 1),
         coverage: Some(SavedCoverage {
-            coverage: [Span::standalone((7, 1), b"delete")].into_iter().collect(),
+            coverage: [Span::standalone(Version::new(7, 1), b"delete")].into_iter().collect(),
             ..SavedCoverage::default()
         }),
     };

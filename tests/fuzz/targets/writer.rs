@@ -29,7 +29,7 @@ impl Backend for CheckingBackend {
     }
 
     fn next_write_version(&self) -> Version {
-        (1, 1)
+        Version::new(1, 1)
     }
 
     async fn write(
