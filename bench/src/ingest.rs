@@ -1,18 +1,19 @@
 //! `ingest`: writes a workload over HTTP or TCP and reports throughput, latency and server resource usage.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, ValueEnum};
+use flate2::Compression;
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::client::{Client, encode};
-use crate::process::{self, Process};
+use crate::count;
+use crate::process::Process;
 use crate::report::{Report, histogram, quantile_ms};
+use crate::sender::{GZIP_HEADER, Sender, gzip};
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Body, Workload};
 
@@ -104,7 +105,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     let bodies = workload::generate(&options.workload, options.batch);
     let input_bytes: u64 = bodies.iter().map(|body| body.bytes.len() as u64).sum();
-    let bodies = if options.gzip { compress(bodies)? } else { bodies };
+    let bodies = if options.gzip { compress(bodies) } else { bodies };
     let lines: u64 = bodies.iter().map(|body| u64::from(body.lines)).sum();
     let values: u64 = bodies.iter().map(|body| u64::from(body.values)).sum();
     if let Some(begin) = options.begin_at {
@@ -172,16 +173,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     if let Some(ratio) = busiest_core_over_mean(&thread_cpu_seconds) {
         report.number("busiest_core_over_mean", ratio);
     }
-    if let Some(server) = &server {
-        let (now, peak) = server.memory();
-        report.number("rss_mib", now as f64 / 1_048_576.0);
-        report.number("rss_peak_mib", peak as f64 / 1_048_576.0);
-    }
-    if let Some(dir) = &target.data_dir {
-        let bytes = process::disk_bytes(dir);
-        report.count("disk_bytes", bytes);
-        report.number("disk_bytes_per_value", bytes as f64 / values as f64);
-    }
+    report.memory_and_disk(server.as_ref(), target.data_dir.as_deref(), values);
     report.count("retries", retries);
     report.count("errors", errors);
     let expected = options.workload.counted_values();
@@ -238,15 +230,8 @@ fn busiest_core_over_mean(thread_cpu_seconds: &[(String, f64)]) -> Option<f64> {
     (sum > 0.0).then(|| cores.iter().copied().fold(0.0, f64::max) * cores.len() as f64 / sum)
 }
 
-fn compress(bodies: Vec<Body>) -> Result<Vec<Body>, String> {
-    bodies
-        .into_iter()
-        .map(|body| {
-            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-            encoder.write_all(&body.bytes).map_err(|error| error.to_string())?;
-            Ok(Body { bytes: encoder.finish().map_err(|error| error.to_string())?, ..body })
-        })
-        .collect()
+fn compress(bodies: Vec<Body>) -> Vec<Body> {
+    bodies.into_iter().map(|body| Body { bytes: gzip(&body.bytes, Compression::fast()), ..body }).collect()
 }
 
 /// Sends all bodies over concurrent connections, each of which takes the next unsent body when it is idle.
@@ -270,7 +255,7 @@ fn send_all(options: &Options, bodies: &[Body]) -> Vec<ConnectionStats> {
             .collect();
         let (next, sent_lines, bar, monitor) = (&next, &sent_lines, &bar, &monitor);
         let workers: Vec<_> = (0..options.connections)
-            .map(|at| Sender::new(options, nodes[at % nodes.len()]))
+            .map(|at| new_sender(options, nodes[at % nodes.len()]))
             .map(|sender| {
                 scope.spawn(move || {
                     run_connection(options, sender, bodies, next, sent_lines, started, bar, monitor)
@@ -340,7 +325,7 @@ fn run_connection(
             std::thread::sleep(due.saturating_sub(started.elapsed()));
         }
         let (request_start, was_compacting) = (Instant::now(), monitor.is_compacting());
-        let result = sender.send(body, &mut stats.retries);
+        let result = sender.send(&body.bytes, &mut stats.retries);
         let elapsed_us = request_start.elapsed().as_micros() as u64;
         let _ = stats.latency_us.record(elapsed_us);
         if was_compacting || monitor.is_compacting() {
@@ -355,85 +340,27 @@ fn run_connection(
     stats
 }
 
-/// A connection that sends request bodies.
-enum Sender {
-    Http { client: Client, path: String, headers: &'static str },
-    Tcp { address: String, stream: Option<BufReader<TcpStream>> },
-}
-
-impl Sender {
-    fn new(options: &Options, address: &str) -> Self {
-        let level = options.consistency.as_ref().map(|level| format!("&consistency={}", encode(level)));
-        match options.transport {
-            Transport::Http => Self::Http {
-                client: Client::new(address),
-                path: format!("/write?db={}{}", encode(&options.target.database), level.unwrap_or_default()),
-                headers: if options.gzip { "Content-Encoding: gzip\r\n" } else { "" },
-            },
-            Transport::Tcp => Self::Tcp { address: options.tcp_address.clone(), stream: None },
-        }
-    }
-
-    /// Sends one body and waits for the acknowledgement. Retries while the server responds with 503.
-    fn send(&mut self, body: &Body, retries: &mut u64) -> Result<(), String> {
-        match self {
-            Self::Http { client, path, headers } => loop {
-                let response = client.post(path, headers, &body.bytes)?;
-                match response.status {
-                    200 | 204 => return Ok(()),
-                    503 => {
-                        *retries += 1;
-                        let wait = response.retry_after.map_or(100, |seconds| (seconds * 1_000).min(1_000));
-                        std::thread::sleep(Duration::from_millis(wait));
-                    }
-                    _ => return Err(format!("write failed with status {}", response.describe())),
-                }
-            },
-            Self::Tcp { address, stream } => {
-                if stream.is_none() {
-                    let connected = TcpStream::connect(&*address).map_err(|error| error.to_string())?;
-                    *stream = Some(BufReader::new(connected));
-                }
-                let stream = stream.as_mut().expect("BUG: the stream must be connected here");
-                let mut response = String::new();
-                stream
-                    .get_mut()
-                    .write_all(&body.bytes)
-                    .and_then(|()| stream.get_mut().write_all(b"\n"))
-                    .and_then(|()| stream.read_line(&mut response))
-                    .map_err(|error| error.to_string())?;
-                if response.starts_with("ok ") { Ok(()) } else { Err(response) }
-            }
-        }
+fn new_sender(options: &Options, address: &str) -> Sender {
+    let level = options.consistency.as_ref().map(|level| format!("&consistency={}", encode(level)));
+    match options.transport {
+        Transport::Http => Sender::Http {
+            client: Client::new(address),
+            path: format!("/write?db={}{}", encode(&options.target.database), level.unwrap_or_default()),
+            headers: if options.gzip { GZIP_HEADER } else { "" },
+        },
+        Transport::Tcp => Sender::Tcp { address: options.tcp_address.clone(), stream: None },
     }
 }
 
 /// Queries the number of stored points of the workload's counted field.
 fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, String> {
-    let (measurement, field) = options.workload.counted_field();
+    let workload = &options.workload;
+    let (measurement, field) = workload.counted_field();
     match options.target.dialect {
-        Dialect::Influx => {
-            let statement = format!("SELECT count({field}) FROM {measurement}");
-            let text = client.query(&options.target.database, &statement)?;
-            let json: serde_json::Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-            let count = &json["results"][0]["series"][0]["values"][0][1];
-            Ok(count.as_u64().unwrap_or(0))
-        }
+        Dialect::Influx => count::by_influxql(client, &options.target.database, field, measurement),
         Dialect::Victoria => {
-            let workload = &options.workload;
-            let span = workload.span() + 3_600;
-            let promql = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
-            let path = format!(
-                "/api/v1/query?nocache=1&query={}&time={}",
-                encode(&promql),
-                workload.start + workload.span()
-            );
-            let response = client.get(&path)?;
-            let json: serde_json::Value =
-                serde_json::from_slice(&response.body).map_err(|error| error.to_string())?;
-            let count =
-                json["data"]["result"][0]["value"][1].as_str().and_then(|text| text.parse::<f64>().ok());
-            Ok(count.unwrap_or(0.0) as u64)
+            let seconds = workload.start - 3_600..workload.start + workload.span();
+            count::by_metricsql(client, &format!("{measurement}_{field}"), seconds)
         }
     }
 }

@@ -5,6 +5,7 @@
 
 mod client;
 mod compare;
+mod count;
 mod functions;
 mod home;
 mod host;
@@ -16,6 +17,7 @@ mod process;
 mod queries;
 mod query;
 mod report;
+mod sender;
 mod shiftable_body;
 mod target;
 mod workload;

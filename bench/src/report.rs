@@ -1,8 +1,12 @@
 //! Prints benchmark results as a table and as a line of JSON.
 
+use std::path::Path;
+
 use comfy_table::{ContentArrangement, Table, presets};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value};
+
+use crate::process::{self, Process};
 
 /// Named results, in display order.
 #[derive(Default)]
@@ -22,6 +26,20 @@ impl Report {
     /// Adds a number, rounded to four significant digits.
     pub fn number(&mut self, name: &str, value: f64) {
         self.rows.push((name.to_owned(), Value::from(round(value))));
+    }
+
+    /// Adds the server's memory and the size of its files, if they are known, after a load of `values`.
+    pub fn memory_and_disk(&mut self, server: Option<&Process>, data_dir: Option<&Path>, values: u64) {
+        if let Some(server) = server {
+            let (now, peak) = server.memory();
+            self.number("rss_mib", now as f64 / 1_048_576.0);
+            self.number("rss_peak_mib", peak as f64 / 1_048_576.0);
+        }
+        if let Some(dir) = data_dir {
+            let bytes = process::disk_bytes(dir);
+            self.count("disk_bytes", bytes);
+            self.number("disk_bytes_per_value", bytes as f64 / values as f64);
+        }
     }
 
     pub fn print(&self, json: bool) {
