@@ -20,6 +20,7 @@ mod report;
 mod sender;
 mod shiftable_body;
 mod target;
+mod traffic;
 mod workload;
 
 use clap::{Parser, Subcommand};
@@ -35,6 +36,8 @@ struct Cli {
 enum Command {
     /// Writes a synthetic workload and reports throughput, latency, CPU, memory and disk usage.
     Ingest(ingest::Options),
+    /// Writes the traffic of real senders, and reports CPU, memory and disk usage per sample.
+    Traffic(traffic::Options),
     /// Runs a set of queries on data written by `ingest` and reports latency.
     Query(query::Options),
     /// Runs queries and writes concurrently and reports how they affect each other.
@@ -54,6 +57,7 @@ enum Command {
 fn main() {
     let result = match Cli::parse().command {
         Command::Ingest(options) => ingest::run(&options),
+        Command::Traffic(options) => traffic::run(&options),
         Command::Query(options) => query::run(&options),
         Command::Mixed(options) => mixed::run(&options),
         Command::Hostile(options) => hostile::run(&options),

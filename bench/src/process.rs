@@ -71,6 +71,12 @@ impl Process {
             .collect()
     }
 
+    /// Returns the bytes that all threads have sent to the disk, or changed in the page cache.
+    pub fn written_bytes(&self) -> u64 {
+        let text = std::fs::read_to_string(format!("/proc/{}/io", self.pid)).unwrap_or_default();
+        text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok()).unwrap_or(0)
+    }
+
     /// Returns the current and peak resident set size, in bytes.
     pub fn memory(&self) -> (u64, u64) {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();

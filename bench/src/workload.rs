@@ -152,6 +152,38 @@ impl Random {
         self.next() % bound
     }
 
+    /// Returns a number from 0 up to, but excluding, 1.
+    fn fraction(&mut self) -> f64 {
+        (self.next() >> 11) as f64 / (1u64 << 53) as f64
+    }
+
+    pub fn chance(&mut self, probability: f64) -> bool {
+        self.fraction() < probability
+    }
+
+    /// Returns a number below `bound`. Its probability is about inversely proportional to its size.
+    pub fn skewed(&mut self, bound: u64) -> u64 {
+        (((bound + 1) as f64).powf(self.fraction()) as u64 - 1).min(bound - 1)
+    }
+
+    pub fn pick(&mut self, names: &[&'static str]) -> &'static str {
+        names[self.below(names.len() as u64) as usize]
+    }
+
+    pub fn hex(&mut self, digits: usize) -> String {
+        let mut text = String::new();
+        while text.len() < digits {
+            text += &format!("{:016x}", self.next());
+        }
+        text.truncate(digits);
+        text
+    }
+
+    /// Returns a positive factor with a median of 1, whose logarithm has this standard deviation.
+    pub fn log_normal(&mut self, deviation: f64) -> f64 {
+        (deviation * self.normal()).exp()
+    }
+
     /// Approximates a standard normal value by summing twelve uniform values.
     fn normal(&mut self) -> f64 {
         let sum: f64 = (0..12).map(|_| self.next() as f64 / u64::MAX as f64).sum();
@@ -217,7 +249,6 @@ fn generate_hosts(workload: &Workload, batch: u32) -> Vec<Body> {
 fn new_host(workload: &Workload, host: u32, random: &mut Random) -> Host {
     let (region, zones) = REGIONS[random.below(REGIONS.len() as u64) as usize];
     let zone = (b'a' + random.below(u64::from(zones)) as u8) as char;
-    let pick = |random: &mut Random, names: &[&'static str]| names[random.below(names.len() as u64) as usize];
     let tags = match workload.kind {
         Kind::Cardinality => format!(
             "host=host_{host},region={region},unit=unit_{},rack={}",
@@ -228,12 +259,12 @@ fn new_host(workload: &Workload, host: u32, random: &mut Random) -> Host {
             "hostname=host_{host},region={region},datacenter={region}{zone},rack={},os={},arch={},team={},\
              service={},service_version={},service_environment={}",
             random.below(100),
-            pick(random, &["Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10"]),
-            pick(random, &["x64", "x86"]),
-            pick(random, &["SF", "NYC", "LON", "CHI"]),
+            random.pick(&["Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10"]),
+            random.pick(&["x64", "x86"]),
+            random.pick(&["SF", "NYC", "LON", "CHI"]),
             random.below(20),
             random.below(2),
-            pick(random, &["production", "staging", "test"]),
+            random.pick(&["production", "staging", "test"]),
         ),
     };
     let fields = (0..workload.values_per_step()).map(|_| random.below(101) as f64).collect();
