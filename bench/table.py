@@ -53,7 +53,7 @@ def read(path: Path) -> tuple[list[Result], QueryResults]:
 
 
 def short(metric: float) -> str:
-    return f"{metric:.2g}" if metric < 100 else f"{metric:,.0f}"
+    return f"{metric:.2g}" if metric < 99.5 else f"{metric:,.0f}"
 
 
 def speedup_goal(query: str, influxd_ms: float) -> int:
