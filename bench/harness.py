@@ -66,6 +66,12 @@ def cpu_seconds(pid: int) -> float:
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
+def written_bytes(pid: int) -> int:
+    """Returns the bytes that all threads of the process have sent to the disk."""
+    lines = Path(f"/proc/{pid}/io").read_text("utf-8").splitlines()
+    return int(dict(line.split(": ") for line in lines)["write_bytes"])
+
+
 class MeasuredServer(Server):
     """A tidemarkd or an influxd, which inherits the environment and may reuse an existing directory.
 
@@ -94,9 +100,7 @@ class MeasuredServer(Server):
         return Client(self.address).exchange("GET" if body is None else "POST", path, body)
 
     def written_bytes(self) -> int:
-        """Returns the bytes that all threads of the process have sent to the disk."""
-        lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
-        return int(dict(line.split(": ") for line in lines)["write_bytes"])
+        return written_bytes(self.pid)
 
 
 class Node(MeasuredServer):
