@@ -2,13 +2,18 @@
 
 import argparse
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from table import row, short
+from traffic import COSTS
 
 RESULTS = Path(__file__).resolve().parent / "results"
 README = RESULTS.parent.parent / "README.md"
 BEGIN, END = "<!-- bench/headline.py writes what follows -->\n", "<!-- to here -->\n"
+TRAFFIC_BEGIN = "<!-- bench/headline.py writes the traffic table -->\n"
+# A report's line that names the version starts with this.
+VERSION_NOTE = "VictoriaMetrics is version "
 LOAD = "4,000 hosts × 360 points"
 # Each of these maps a name in a report to its title in the README.
 SERVERS = {"Tidemark": "Tidemark", "VictoriaMetrics": "VictoriaMetrics", "influxd": "InfluxDB"}
@@ -33,14 +38,20 @@ SUMMARY = {
 }
 
 
-def find_row(report: str, section: str, *key: str) -> dict[str, str]:
-    """Returns the cells, by column heading, of the section's first table row that starts with `key`."""
+def table_rows(report: str, section: str) -> Iterator[dict[str, str]]:
+    """Yields the cells, by column heading, of each row of the section's tables."""
     text = (RESULTS / report).read_text("utf-8").partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     for block in text.strip().split("\n\n"):
-        rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in block.splitlines()]
-        for cells in rows:
-            if tuple(cells[: len(key)]) == key:
-                return dict(zip(rows[0], cells, strict=True))
+        lines = (line for line in block.splitlines() if line.startswith("|"))
+        rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
+        yield from (dict(zip(rows[0], cells, strict=True)) for cells in rows[2:])
+
+
+def find_row(report: str, section: str, *key: str) -> dict[str, str]:
+    """Returns the section's first table row that starts with `key`."""
+    for cells in table_rows(report, section):
+        if tuple(cells.values())[: len(key)] == key:
+            return cells
     sys.exit(f"{RESULTS / report} has no row {key} under {section!r}")
 
 
@@ -59,15 +70,36 @@ def figures() -> str:
     return text
 
 
+def traffic_figures() -> str:
+    """Returns the table of all measured workloads and servers, or nothing if there are no results."""
+
+    def figure(text: str) -> str:
+        number = short(float(text.strip("*").replace(",", "")))
+        return f"**{number}**" if text.startswith("*") else number
+
+    text = "".join(
+        row(load["Workload"], SERVERS[load["Server"]], *(figure(load[it]) for it in COSTS.values()))
+        for load in table_rows("traffic.md", "Costs")
+    )
+    if not text:
+        return ""
+    text = row("Lower is better", "Server", *COSTS.values()) + "|---|---|" + "--:|" * len(COSTS) + "\n" + text
+    lines = (RESULTS / "traffic.md").read_text("utf-8").splitlines()
+    return text + "".join(f"\nIn this table, {line}\n" for line in lines if line.startswith(VERSION_NOTE))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="only fail if the figures are stale")
     options = parser.parse_args()
-    before, rest = README.read_text("utf-8").split(BEGIN)
-    current, after = rest.split(END)
+    current = renewed = README.read_text("utf-8")
+    for begin, text in ((BEGIN, figures()), (TRAFFIC_BEGIN, traffic_figures())):
+        before, rest = renewed.split(begin)
+        _, after = rest.split(END, 1)
+        renewed = before + begin + text + END + after
     if not options.check:
-        README.write_text(before + BEGIN + figures() + END + after, "utf-8")
-    elif current != figures():
+        README.write_text(renewed, "utf-8")
+    elif current != renewed:
         sys.exit("the figures in README.md are stale: run python3 bench/headline.py")
 
 
