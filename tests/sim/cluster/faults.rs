@@ -156,7 +156,11 @@ impl Run {
         let peer = others.get(random.below(others.len() as u64) as usize).copied().unwrap_or(node);
         let is_long = random.below(intensity.faults_per_long_fault) == 0;
         let duration_max_ms = if is_long { intensity.long_fault_max_ms } else { intensity.fault_max_ms };
-        let duration_ms = random.below(duration_max_ms);
+        let duration_ms = if self.scenario.situation.is_some() {
+            intensity.fault_max_ms
+        } else {
+            random.below(duration_max_ms)
+        };
         let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate | Fault::Unreachable);
         while !is_network_fault && self.busy_nodes.borrow().contains(&node) {
             self.sleep_ms(100).await;

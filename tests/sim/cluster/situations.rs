@@ -40,7 +40,8 @@ fn new_owner_whose_disk_stalls_gets_its_hints() {
 
 #[test]
 fn repairs_resume_after_they_have_failed_on_a_full_disk() {
-    let expected: Condition = |run, node, id| has_fault_for(run, node, 5) && is_joining(run, node, id);
+    // By then the delay between retries exceeds the time that G3 allows.
+    let expected: Condition = |run, node, id| has_fault_for(run, node, 17) && is_joining(run, node, id);
     check(3, 2, Situation { fault: Fault::DiskFull, trigger: is_joining, expected });
 }
 
@@ -54,8 +55,9 @@ fn only_voter_is_cut_off_at_the_end_of_a_decommission() {
                 && !meta.topology.decommissioning.is_empty()
         })
     }
+    // The health checker must have judged the isolation.
     let expected: Condition =
-        |run, node, id| has_fault_for(run, node, 5) && is_only_voter_of_three(run, node, id);
+        |run, node, id| has_happened(run, "lasting faults") && is_only_voter_of_three(run, node, id);
     check(3, 2, Situation { fault: Fault::Isolate, trigger: is_only_voter_of_three, expected });
 }
 
@@ -89,7 +91,9 @@ fn node_that_has_not_heard_of_its_removal_warns_about_queries() {
         own.is_some_and(|own| own.topology.drain_index(id).is_some())
             && run.audit.borrow().meta.topology.was_decommissioned(id)
     }
-    let expected: Condition = |run, node, id| has_fault_for(run, node, 2) && is_unaware(run, node, id);
+    let expected: Condition = |run, node, id| {
+        has_fault_for(run, node, 2) && is_unaware(run, node, id) && has_happened(run, "warnings")
+    };
     check(4, 2, Situation { fault: Fault::Isolate, trigger: is_unaware, expected });
 }
 
@@ -141,6 +145,10 @@ fn find_node(run: &Run, condition: Condition) -> Option<usize> {
 fn has_fault_for(run: &Run, node: usize, seconds: u64) -> bool {
     let window = run.now_ns().saturating_sub(seconds * 1_000_000_000)..=run.now_ns();
     run.timeline.borrow().throughout(&window).any(|episode| episode.nodes.contains(&node))
+}
+
+fn has_happened(run: &Run, event: &str) -> bool {
+    run.events.borrow().get(event).is_some_and(|count| *count > 0)
 }
 
 fn is_joining(run: &Run, _: usize, id: NodeId) -> bool {

@@ -38,7 +38,10 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
         // missed a generation of theirs and cannot tell.
         LossCause::WrongClock => {
             let others = (0..run.world.shape.nodes).filter(|it| audit.indexes.get(&report.node) != Some(it));
-            others.map(|node| run.world.power_losses(node)).sum::<u64>() > u64::from(!has_clock_step)
+            // A node that has left was switched off for good.
+            let has_left = |node| !run.nodes_in_service.borrow().contains(&node);
+            let reboots = |node| run.world.power_losses(node).saturating_sub(has_left(node).into());
+            others.map(reboots).sum::<u64>() > u64::from(!has_clock_step)
         }
         LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
