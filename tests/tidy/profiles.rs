@@ -8,7 +8,8 @@ fn packaged_build_optimizes_no_crate_for_size() {
     let for_size = |line: &'static str| line.strip_suffix(" = \"z\"").or(line.strip_suffix(" = \"s\""));
     let (_, dist) = manifest.split_once("[profile.dist]").expect("there is no dist profile");
     for key in manifest.lines().filter_map(for_size) {
-        assert!(dist.contains(&format!("package.{key} = 3")), "add `package.{key} = 3` to [profile.dist]");
+        let setting = format!("{}{key} = 3", if key.contains('.') { "package." } else { "" });
+        assert!(dist.lines().any(|line| line == setting), "add `{setting}` to [profile.dist]");
     }
 }
 

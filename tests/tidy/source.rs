@@ -10,11 +10,11 @@ pub fn root() -> PathBuf {
 
 /// Returns the relative paths of all files that Git tracks or would track.
 pub fn paths() -> Vec<String> {
-    let arguments = ["--git-dir=.git", "ls-files", "--cached", "--others", "--exclude-standard"];
+    let arguments = ["--git-dir=.git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let output = Command::new("git").args(arguments).current_dir(root()).output().ok();
     let Some(output) = output.filter(|output| output.status.success()) else { return paths_without_git() };
     let list = String::from_utf8_lossy(&output.stdout);
-    list.lines().filter(|path| root().join(path).is_file()).map(str::to_owned).collect()
+    list.split('\0').filter(|path| root().join(path).is_file()).map(str::to_owned).collect()
 }
 
 /// Lists a source archive. It understands the patterns `name`, `/directory/` and `*suffix` in `.gitignore`.
