@@ -12,7 +12,8 @@
 //! - `tables` assigns a dense ID to each distinct series and row layout (a measurement plus field names and
 //!   types), so that a [`Sink`] can keep its state in vectors.
 //!
-//! Points from other protocols reach a sink through [`Points`].
+//! Points from other protocols reach a sink through [`Points`]. `remote_write` fills those from the usual
+//! messages of Prometheus.
 //!
 //! This crate does no I/O, and uses only the engine's data model and batch encoding. It must not know about
 //! HTTP, cores, retention policies, shards or stored field types. Names and strings need not be UTF-8.
@@ -34,6 +35,7 @@ mod pattern;
 pub mod points;
 mod predict;
 mod raw_key;
+pub mod remote_write;
 mod reuse_sampler;
 mod scratch;
 mod sink;

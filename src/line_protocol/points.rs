@@ -42,6 +42,8 @@ pub struct Points {
     trimmed_name: Option<String>,
     /// The approximate memory usage.
     bytes: usize,
+    /// The part of `bytes` that is in `cache`.
+    cached_bytes: usize,
     /// Scratch buffer for the series key being built.
     key: Vec<u8>,
     /// Scratch buffer for the bytes that identify the current row's layout.
@@ -75,6 +77,12 @@ impl Points {
         Self { validate_keys, ..Self::default() }
     }
 
+    /// Makes room for series keys of this total length.
+    pub fn with_key_bytes(mut self, bytes: usize) -> Self {
+        self.cache.reserve_key_bytes(bytes);
+        self
+    }
+
     /// Returns the number of rows, including rejected ones.
     #[inline]
     pub fn len(&self) -> usize {
@@ -94,7 +102,7 @@ impl Points {
 
     /// Returns an upper bound on the memory in use, except for the text of rejected points (about 1 MiB).
     pub fn allocated_bytes(&self) -> usize {
-        self.cache.allocated_bytes() + 2 * (self.bytes - self.rejected_lines.len())
+        self.cache.allocated_bytes() + 2 * (self.bytes - self.cached_bytes - self.rejected_lines.len())
     }
 
     /// Returns the first name that had trailing backslashes trimmed, if any.
@@ -134,10 +142,19 @@ impl Points {
             key.truncate(KEY_BYTES_MAX);
             return Series(Err(self.add_rejection(reason, key)));
         }
-        let hash = series_key::hash(&self.key);
-        let raw_key_id = self.cache.find(hash, &self.key).unwrap_or_else(|| {
-            self.bytes += self.key.len() + SERIES_BYTES;
-            self.cache.add_canonical(&self.key, hash, &measurement)
+        let key = std::mem::take(&mut self.key);
+        let series = self.canonical_series(&key, &measurement);
+        self.key = key;
+        series
+    }
+
+    /// Registers a series whose key is known to be canonical and valid.
+    pub(super) fn canonical_series(&mut self, key: &[u8], measurement: &[u8]) -> Series {
+        let hash = series_key::hash(key);
+        let raw_key_id = self.cache.find(hash, key).unwrap_or_else(|| {
+            self.bytes += key.len() + SERIES_BYTES;
+            self.cached_bytes += key.len() + SERIES_BYTES;
+            self.cache.add_canonical(key, hash, measurement)
         });
         Series(Ok(self.cache.series_id(raw_key_id)))
     }

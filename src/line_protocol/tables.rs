@@ -144,6 +144,10 @@ impl ParseCache {
         }
     }
 
+    pub(crate) fn reserve_key_bytes(&mut self, bytes: usize) {
+        self.arena.reserve_exact(bytes);
+    }
+
     /// Stops caching series until enough of them repeat.
     pub(crate) fn disable_series_cache(&mut self) {
         self.reuse_sampler = Some(ReuseSampler::default());

@@ -16,6 +16,7 @@ use prost::Message;
 use tidemark_influxql::ast::*;
 use tidemark_influxql::regex::Pattern;
 use tidemark_influxql::{MemoryBudget, bounded_name, check_size};
+use tidemark_line_protocol::remote_write::METRIC_NAME_LABEL;
 use tidemark_line_protocol::{Points, Precision};
 use tidemark_memory::{Pool, Reservation};
 use tidemark_net::http1::{RequestBody, content_length};
@@ -35,7 +36,7 @@ use crate::statement::executor::RequestContext;
 use crate::write::{WriteError, WriteRequest, WriteSummary};
 use message::{Label, LabelMatcher, MatcherKind, Query, decode_error, take_field};
 use response::ResponseSink;
-use samples::{METRIC_NAME_LABEL, batch_bytes, for_each_batch};
+use samples::{batch_bytes, for_each_batch};
 
 /// The message type of remote write 1.0, as named in `Content-Type`.
 const WRITE_REQUEST: &str = "prometheus.WriteRequest";
