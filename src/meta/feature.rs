@@ -48,6 +48,10 @@ pub enum Feature {
     SnapshotPieces,
     /// Reports of writes that a node with a wrong clock accepted.
     WrongClockReports,
+    /// Batches whose tables are compressed.
+    CompressedBatches,
+    /// TSM files of format 3.
+    ExtendedFiles,
 }
 
 impl Feature {
@@ -75,6 +79,7 @@ impl Feature {
             | Self::Rewinds
             | Self::SnapshotPieces
             | Self::WrongClockReports => 5,
+            Self::CompressedBatches | Self::ExtendedFiles => 6,
         }
     }
 }

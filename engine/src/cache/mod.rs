@@ -340,7 +340,7 @@ impl Cache {
     /// Returns whether the batches fit even if every row needs a new chunk.
     pub(crate) fn has_capacity_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
         let worst_case_bytes =
-            |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
+            |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.plain_len();
         let needed = batches.into_iter().map(|batch| worst_case_bytes(batch) as u64).sum::<u64>();
         self.page_bytes + PAGE_BYTES as u64 + needed <= CACHE_GENERATION_BYTES_MAX
     }

@@ -45,7 +45,7 @@ pub(super) struct ReorderBuffer {
 impl ReorderBuffer {
     /// Returns the total size of the buffered batches.
     pub(crate) fn bytes(&self) -> u64 {
-        self.batches.iter().map(|buffered| buffered.batch.as_bytes().len() as u64).sum()
+        self.batches.iter().map(|buffered| buffered.batch.memory_bytes() as u64).sum()
     }
 
     /// Returns the maximum buffered timestamp, or `i64::MIN` if the buffer is empty.
@@ -65,7 +65,7 @@ impl ReorderBuffer {
         let (first, last) = resolved.batch.times();
         // A batch with a single timestamp has about one row per series, so reordering it gains little.
         first < last
-            && resolved.batch.as_bytes().len() <= BUFFERED_BATCH_BYTES_MAX
+            && resolved.batch.memory_bytes() <= BUFFERED_BATCH_BYTES_MAX
             && has_capacity(&caches.hot)
             && caches.sealed.as_ref().is_none_or(has_capacity)
             && caches.hot.borrow().has_all_series_and_layouts(&resolved.positions)

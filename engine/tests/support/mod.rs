@@ -100,7 +100,12 @@ pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
         }
         builder.add_row(series, layout, point.time, &values);
     }
-    builder.finish(version.timestamp, version.issuer)
+    let mut batch = builder.finish(version.timestamp, version.issuer);
+    // About half of all versions get a compressed batch, but not that of one second.
+    if version.timestamp.count_ones().is_multiple_of(2) {
+        batch.compress();
+    }
+    batch
 }
 
 pub fn shard_writes(points: &[Point], version: u64) -> Vec<ShardWrite> {

@@ -78,9 +78,7 @@ impl ConnectionSide for ServerSide {
                 ServerEvent::Call { stream, method, size } => {
                     let size = size as usize;
                     let Ok(memory) = self.pool.try_reserve(size as u64) else {
-                        let can_fit = size as u64 <= self.pool.limit();
-                        self.mux
-                            .end(stream, Some(if can_fit { ResetCode::Busy } else { ResetCode::TooLarge }));
+                        self.mux.end(stream, Some(refusal(&self.pool, size as u64)));
                         continue;
                     };
                     let body = Vec::with_capacity(size);
@@ -137,6 +135,11 @@ impl ServerSide {
             handler.cancel();
         }
     }
+}
+
+/// Returns the code for a request of `bytes` for which `pool` has no room.
+fn refusal(pool: &Pool, bytes: u64) -> ResetCode {
+    if bytes <= pool.limit() { ResetCode::Busy } else { ResetCode::TooLarge }
 }
 
 /// A completely received request.
@@ -196,6 +199,18 @@ impl Server {
     /// Asks the client to start no new calls. The client closes the connection once it has all its responses.
     pub fn begin_shutdown(&self) {
         self.0.update(|side| side.mux.wire.go_away(CloseReason::GoingAway));
+    }
+}
+
+impl Request {
+    /// Charges the request for `bytes` in all. If its pool has no room, refuses it as if it had arrived with
+    /// that size, and returns `None`.
+    pub fn grow_to(mut self, bytes: u64) -> Option<Self> {
+        if self.memory.resize(bytes.max(self.memory.bytes())).is_err() {
+            self.responder.sender.end(Some(refusal(self.memory.account(), bytes)));
+            return None;
+        }
+        Some(self)
     }
 }
 

@@ -23,15 +23,17 @@ const ECHO: u16 = 1;
 const STREAM: u16 = 2;
 const UNKNOWN: u16 = 3;
 const ABORT: u16 = 4;
+const EXPAND: u16 = 5;
 
 fn request(method: u16, bytes: usize) -> Request {
     Request { method, is_urgent: false, body: vec![7; bytes], timeout_ms: None }
 }
 
 async fn handle(request: server::Request) {
-    let server::Request { method, body, responder, memory } = request;
+    let bytes = request.body.len() as u64 * if request.method == EXPAND { 10 } else { 1 };
+    let Some(server::Request { method, body, responder, memory }) = request.grow_to(bytes) else { return };
     match method {
-        ECHO => assert!(responder.sender().send(body).await),
+        ECHO | EXPAND => assert!(responder.sender().send(body).await),
         STREAM => {
             for number in 0..100 {
                 if !responder.sender().send(vec![number; 10_000]).await {
@@ -123,6 +125,9 @@ fn errors_report_whether_the_request_may_have_run() {
     with_connection(3, Faults::default(), pool, |client| async move {
         assert_eq!(call_unary(&client, ECHO, 1_000).await, Err(RequestError::Busy));
         assert_eq!(call_unary(&client, ECHO, 1_001).await, Err(RequestError::TooLarge));
+        assert_eq!(call_unary(&client, EXPAND, 90).await, Ok(vec![7; 90]));
+        assert_eq!(call_unary(&client, EXPAND, 100).await, Err(RequestError::Busy));
+        assert_eq!(call_unary(&client, EXPAND, 101).await, Err(RequestError::TooLarge));
         assert_eq!(call_unary(&client, UNKNOWN, 5).await, Err(RequestError::Unsupported));
         assert!(matches!(call_unary(&client, ABORT, 5).await, Err(RequestError::Unknown(_))));
         assert_eq!(call_unary(&client, ECHO, 5).await, Ok(vec![7; 5]), "the connection is still usable");

@@ -379,9 +379,7 @@ impl CoreRequest {
     /// which the query pool limits.
     pub(crate) fn bytes(&self) -> Option<u64> {
         let body: u64 = match self {
-            Self::Write { writes } => {
-                writes.iter().map(|write| write.batch.as_bytes().len() as u64 + 64).sum()
-            }
+            Self::Write { writes } => writes.iter().map(|write| write.batch.memory_bytes() as u64 + 64).sum(),
             Self::RegisterFields { requested, .. } => requested
                 .iter()
                 .map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128)

@@ -16,7 +16,7 @@ use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::meta::{apply_barrier, clock_sync, membership};
 use crate::cluster::placement::{usage, width};
 use crate::cluster::repair::{anti_entropy, backup_source, confirmation, shard_files};
-use crate::cluster::replication::remote_write::ReplicaService;
+use crate::cluster::replication::remote_write::{self, ReplicaService};
 use crate::cluster::replication::{field_types, status};
 use crate::cluster::{Responder, RpcError, RpcMethod, Service, admin, schema_lease};
 use crate::cores::Cores;
@@ -206,6 +206,10 @@ impl Service for Rc<RpcDispatcher> {
     ) -> LocalFuture<()> {
         let dispatcher = Rc::clone(self);
         Box::pin(async move { dispatcher.dispatch(from, method, body, &mut *responder).await })
+    }
+
+    fn plain_len(&self, method: RpcMethod, body: &[u8]) -> usize {
+        if method == RpcMethod::Write { remote_write::plain_len(body) } else { body.len() }
     }
 }
 

@@ -4,7 +4,8 @@
 //! 2. Parse the body with `line_protocol`, yielding to other tasks every 64 KiB.
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
 //!    per shard. Missing shard groups are created.
-//! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
+//! 4. Compress the batches where that pays, send them to all shard owners concurrently, and wait until they
+//!    are durable.
 //! 5. If points were dropped, report the reason for the first dropped line.
 //! 6. Record writes to windows that a continuous query has already computed ([`late_points`]), and copy
 //!    points to subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
@@ -44,7 +45,7 @@ use std::sync::Arc;
 
 use tidemark_line_protocol::{Points, Step};
 use tidemark_memory::Pool;
-use tidemark_meta::RetentionPolicyInfo;
+use tidemark_meta::{Feature, RetentionPolicyInfo};
 
 pub use crate::cluster::placement::width::NewGroup;
 use buffers::BufferPool;
@@ -207,11 +208,12 @@ impl<B: Backend> Writer<B> {
         consistency: Consistency,
         work: &mut Workspace<'_>,
     ) -> Result<(), WriteError> {
-        // A long body may outlast its first admission. The router must be emptied either way.
-        let admitted = self.admit(request.consistency).await;
+        let Outgoing { mut batches, lines, _memory } = work.take_batches(&self.buffers);
+        self.compress(&mut batches, work).await;
+        // A long body may outlast its first admission.
+        self.admit(request.consistency).await?;
         let version = self.backend.next_write_version();
-        let Outgoing { batches, lines, _memory } = work.take_batches(&self.buffers, version);
-        admitted?;
+        batches.iter_mut().for_each(|routed| routed.write.batch.set_version(version));
         let unconfirmed = self
             .backend
             .may_be_misdirected(request)
@@ -222,6 +224,15 @@ impl<B: Backend> Writer<B> {
         match unconfirmed {
             Some(destinations) => Box::pin(self.backend.record_unconfirmed(destinations)).await,
             None => Ok(()),
+        }
+    }
+
+    async fn compress(&self, batches: &mut [RoutedBatch], work: &mut Workspace<'_>) {
+        for routed in batches.iter_mut().filter(|routed| routed.write.batch.is_worth_compressing()) {
+            if self.backend.metadata().supports(Feature::CompressedBatches) {
+                work.compress(routed);
+                self.backend.yield_now().await;
+            }
         }
     }
 

@@ -154,7 +154,7 @@ impl RoutedBatch {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.write.batch.as_bytes().len()
+        self.write.batch.memory_bytes()
     }
 }
 

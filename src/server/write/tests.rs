@@ -287,6 +287,21 @@ fn large_body_is_sent_in_several_batches_and_yields() {
 }
 
 #[test]
+fn long_keys_are_compressed_once_all_nodes_can_read_them() {
+    let line = |id| format!("m,id={id},path={} v=1 {NOW}\n", "/kubepods".repeat(30));
+    let [before, after] = [5, 6].map(|feature_level| {
+        let backend = fake_backend(0);
+        Arc::make_mut(&mut backend.meta.borrow_mut()).feature_level = feature_level;
+        let writer = Writer::new(backend);
+        write(&writer, &String::from_iter((0..1000).map(line))).expect("write failed");
+        let bytes: usize = sent_batches(&writer).iter().map(|(_, batches)| batches.concat().len()).sum();
+        (bytes, rows(&writer))
+    });
+    assert!(before.0 > 300_000 && after.0 < 30_000, "{} and {} bytes", before.0, after.0);
+    assert_eq!(before.1, after.1);
+}
+
+#[test]
 fn failed_send_does_not_stop_the_rest_of_the_body() {
     let writer = Writer::new(fake_backend(0));
     *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());

@@ -1,7 +1,6 @@
 //! The state of one write: its input, its batches and the memory that they take. It decides when the batches
 //! must be sent, by the rules in [`buffers`](super::buffers).
 
-use tidemark_engine::data::Version;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_memory::Reservation;
@@ -82,9 +81,10 @@ impl<'b> Workspace<'b> {
         self.is_short || self.is_done || self.router.is_full()
     }
 
-    /// Empties the router. After the last step, this also returns the buffers to `pool`.
-    pub(super) fn take_batches(&mut self, pool: &BufferPool, version: Version) -> Outgoing {
-        let (batches, lines) = self.router.take_batches(version.timestamp, version.issuer);
+    /// Empties the router. After the last step, this also returns the buffers to `pool`. The batches have no
+    /// version yet.
+    pub(super) fn take_batches(&mut self, pool: &BufferPool) -> Outgoing {
+        let (batches, lines) = self.router.take_batches(0, 0);
         let bytes_of = |routed: &RoutedBatch| {
             size_of::<RoutedBatch>() + routed.bytes() + size_of::<u32>() * routed.write.batch.row_count()
         };
@@ -100,6 +100,13 @@ impl<'b> Workspace<'b> {
             pool.put(scratch, self.router.take_buffers());
         }
         Outgoing { batches, lines, _memory: overflow }
+    }
+
+    /// Compresses a batch, and counts its second copy until the next step.
+    pub(super) fn compress(&mut self, routed: &mut RoutedBatch) {
+        let before = routed.bytes();
+        routed.write.batch.compress();
+        self.memory.set(self.memory.bytes() + (routed.bytes() - before) as u64);
     }
 
     pub(super) fn record_sending(&mut self, batches: &[RoutedBatch]) {

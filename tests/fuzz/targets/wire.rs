@@ -5,10 +5,10 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response};
 use tidemark_engine::Error;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
-use tidemark_engine::data::{Batch, Column, ShardGroupId, ShardId, ShardRef, TagFilter};
+use tidemark_engine::data::{Batch, BatchBuilder, Column, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::scan::request::*;
 use tidemark_memory::Pool;
-use tidemark_model::{FieldType, TimeRange, Value};
+use tidemark_model::{FieldType, TimeRange, Value, series_key};
 use tidemark_net::budget::Budget;
 use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
 use tidemark_net::socket::sim::{Faults, pair};
@@ -90,13 +90,18 @@ pub fn batch(bytes: &[u8]) {
 }
 
 pub fn batch_seeds() -> Vec<Vec<u8>> {
-    vec![small_batch().into_bytes()]
+    let (mut builder, key) = (BatchBuilder::new(), format!("m,path={}", "/pods".repeat(60)).into_bytes());
+    let series = builder.add_series(series_key::hash(&key), &key);
+    let layout = builder.add_layout(b"m", [(FieldType::Integer, b"v".as_slice())].into_iter());
+    (0..20).for_each(|time| builder.add_row(series, layout, time, &[7]));
+    let mut compressed = builder.finish(1, 1);
+    compressed.compress();
+    assert!(compressed.as_bytes().len() < compressed.plain_len());
+    vec![small_batch().into_bytes(), compressed.into_bytes()]
 }
 
 /// Returns a batch of two series, each with a float field and a string field.
 pub fn small_batch() -> Batch {
-    use tidemark_engine::data::BatchBuilder;
-    use tidemark_model::{FieldType, series_key};
     let mut builder = BatchBuilder::new();
     for key in [b"cpu,host=a".as_slice(), b"cpu,host=b"] {
         let series = builder.add_series(series_key::hash(key), key);

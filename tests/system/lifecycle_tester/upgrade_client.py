@@ -30,6 +30,8 @@ from .workload import DAY_MS, ORDERING_GAP
 GROUP_POINTS, QUERY_POINTS, WINDOW_POINTS, DELETE_POINTS = 600, 60, 20, 5
 # Sums exceed the precision of a float, but do not overflow.
 VALUE_MAX = 2**62 // QUERY_POINTS
+# Makes the batches worth compressing, which new nodes must not do while old ones remain.
+TEXT = "padding " * 128
 # The regex matches the first two measurements, and must spare the third.
 MEASUREMENTS, REGEX = ("cpu_a", "cpu_b", "mem"), "/^cpu_/"
 
@@ -145,7 +147,7 @@ class Client:
     def _write(self, node: Node, measurement: str, span: range, level: str | None = None) -> None:
         level, model = level or self.database.consistency, self._models[measurement]
         values: dict[int, Value] = {at: str(self._random.randint(-VALUE_MAX, VALUE_MAX)) for at in span}
-        body = "\n".join(f"{measurement},s={series_of(at)} v={values[at]}i {at}" for at in span)
+        body = "\n".join(f'{measurement},s={series_of(at)} v={values[at]}i,text="{TEXT}" {at}' for at in span)
         time.sleep(ORDERING_GAP)
         model.record(values, OPTIONAL)
         path = f"/write?db={self.database.name}&precision=ms&consistency={level}"

@@ -164,6 +164,7 @@ impl BatchBuilder {
             rows_at: (HEADER_BYTES + series_bytes + self.layouts.len()) as u32,
             time_span: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
             bytes,
+            expanded: None,
         };
         self.capacity_hint = length;
         self.clear();

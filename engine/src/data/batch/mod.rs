@@ -7,6 +7,7 @@
 //! must be read sequentially.
 
 mod builder;
+mod compression;
 
 use tidemark_model::FieldType;
 use tidemark_model::point::value_length;
@@ -28,6 +29,8 @@ const FORMAT_REPLICATED: u8 = 3;
 const TRAILER_BYTES: usize = 16;
 /// Header flag: rows whose field types conflict with the shard group's existing types have been removed.
 const TYPES_CHECKED: u8 = 1;
+/// Header flag: the tables are one LZ4 block.
+const COMPRESSED: u8 = 2;
 /// Minimum size of a series entry: the hash, the shared prefix length and the suffix length.
 const SERIES_BYTES_MIN: usize = 8 + 2;
 
@@ -47,6 +50,8 @@ impl std::error::Error for BatchError {}
 #[derive(Debug, Clone)]
 pub struct Batch {
     bytes: Vec<u8>,
+    /// If `bytes` is compressed, the tables at their offsets in a plain batch. Its other bytes are unused.
+    expanded: Option<Vec<u8>>,
     /// Offset of each row layout entry.
     layout_offsets: Vec<u32>,
     /// Offset of the first row.
@@ -83,21 +88,24 @@ impl Batch {
         let series_at = HEADER_BYTES;
         let layouts_at = series_at + header.series_bytes as usize;
         let rows_at = layouts_at + header.layout_bytes as usize;
-        if rows_at + header.row_bytes as usize + trailer_length(&bytes) != bytes.len() {
-            return Err(BatchError("table sizes do not add up to the batch length"));
-        }
-        check_series(&bytes[series_at..layouts_at], header.series)?;
+        let expanded = match bytes[3] & COMPRESSED {
+            0 if HEADER_BYTES + header.table_bytes() + trailer_length(&bytes) == bytes.len() => None,
+            0 => return Err(BatchError("table sizes do not add up to the batch length")),
+            _ => Some(compression::expand(&bytes, &header)?),
+        };
+        let plain = expanded.as_ref().unwrap_or(&bytes);
+        check_series(&plain[series_at..layouts_at], header.series)?;
         let mut at = layouts_at;
-        let mut layouts = Vec::with_capacity((header.layouts as usize).min(bytes.len() / 4 + 1));
+        let mut layouts = Vec::with_capacity((header.layouts as usize).min(plain.len() / 4 + 1));
         for _ in 0..header.layouts {
             layouts.push(at as u32);
-            at = check_layout(&bytes, at, rows_at)?;
+            at = check_layout(plain, at, rows_at)?;
         }
         if at != rows_at {
             return Err(BatchError("row layout table has the wrong length"));
         }
-        let mut batch =
-            Self { bytes, layout_offsets: layouts, rows_at: rows_at as u32, time_span: EMPTY_TIME_SPAN };
+        let (rows_at, time_span) = (rows_at as u32, EMPTY_TIME_SPAN);
+        let mut batch = Self { bytes, expanded, layout_offsets: layouts, rows_at, time_span };
         batch.time_span = batch.check_rows(&header)?;
         if batch.span().is_some_and(|span| span.start >= span.end) {
             return Err(BatchError("batch is older than its predecessor"));
@@ -134,8 +142,26 @@ impl Batch {
         Ok(times)
     }
 
+    /// Returns the encoded form, which may be compressed. Its length therefore says neither how much the
+    /// batch contains nor how much memory it holds.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
+    }
+
+    /// Returns the length without compression.
+    pub fn plain_len(&self) -> usize {
+        self.rows_at as usize + le_u32(&self.bytes, 44) as usize + trailer_length(&self.bytes)
+    }
+
+    /// Returns the length of all forms that the batch holds.
+    pub fn memory_bytes(&self) -> usize {
+        self.plain_len() + self.expanded.as_ref().map_or(0, |_| self.bytes.len())
+    }
+
+    /// Returns the bytes that the offsets of the tables refer to.
+    #[inline]
+    fn plain(&self) -> &[u8] {
+        self.expanded.as_ref().unwrap_or(&self.bytes)
     }
 
     pub fn into_bytes(self) -> Vec<u8> {
@@ -200,6 +226,10 @@ impl Batch {
         self.bytes.extend_from_slice(&span.stream.process.to_le_bytes());
         self.bytes.extend_from_slice(&span.start.to_le_bytes());
         self.bytes[2] = FORMAT_REPLICATED;
+        self.update_length();
+    }
+
+    fn update_length(&mut self) {
         let length = self.bytes.len() as u32;
         self.bytes[4..8].copy_from_slice(&length.to_le_bytes());
     }
@@ -230,12 +260,12 @@ impl Batch {
     /// Returns a reader over the series table, in position order.
     pub fn series(&self) -> SeriesTable<'_> {
         let length = le_u32(&self.bytes, 36) as usize;
-        SeriesTable { rest: &self.bytes[HEADER_BYTES..HEADER_BYTES + length] }
+        SeriesTable { rest: &self.plain()[HEADER_BYTES..HEADER_BYTES + length] }
     }
 
     pub fn layout(&self, position: u32) -> RowLayoutRef<'_> {
         RowLayoutRef {
-            bytes: &self.bytes[self.layout_offsets[position as usize] as usize..self.rows_at as usize],
+            bytes: &self.plain()[self.layout_offsets[position as usize] as usize..self.rows_at as usize],
         }
     }
 
@@ -245,7 +275,7 @@ impl Batch {
     }
 
     fn row_bytes(&self) -> &[u8] {
-        &self.bytes[self.rows_at as usize..self.bytes.len() - trailer_length(&self.bytes)]
+        &self.plain()[self.rows_at as usize..][..le_u32(&self.bytes, 44) as usize]
     }
 }
 
@@ -402,6 +432,11 @@ pub fn peek_header(batch: &[u8]) -> Option<(u64, u64)> {
     Header::read(batch).ok().map(|header| (le_u64(batch, 8), u64::from(header.rows)))
 }
 
+/// Returns the length that an encoded batch has without compression, reading only its header.
+pub fn peek_plain_len(batch: &[u8]) -> Option<usize> {
+    Header::read(batch).ok().map(|header| HEADER_BYTES + header.table_bytes() + trailer_length(batch))
+}
+
 /// Returns the row layout's field count if all of its fields are integers.
 fn field_count_if_all_integers(layout: RowLayoutRef<'_>) -> Option<usize> {
     let mut types = layout.fields().map(|(field_type, _)| field_type);
@@ -440,7 +475,7 @@ impl Header {
         if le_u16(bytes, 0) != MAGIC {
             return Err(BatchError("invalid magic number"));
         }
-        if ![FORMAT, FORMAT_REPLICATED].contains(&bytes[2]) || bytes[3] & !TYPES_CHECKED != 0 {
+        if ![FORMAT, FORMAT_REPLICATED].contains(&bytes[2]) || bytes[3] & !(TYPES_CHECKED | COMPRESSED) != 0 {
             return Err(BatchError("unknown format"));
         }
         let at = |offset| le_u32(bytes, offset);
@@ -453,6 +488,11 @@ impl Header {
             layout_bytes: at(40),
             row_bytes: at(44),
         })
+    }
+
+    /// Returns the size of the three tables without compression.
+    fn table_bytes(&self) -> usize {
+        self.series_bytes as usize + self.layout_bytes as usize + self.row_bytes as usize
     }
 
     fn to_bytes(&self, hlc_timestamp: u64, node: u64) -> [u8; HEADER_BYTES] {

@@ -62,6 +62,55 @@ fn truncated_batch_is_rejected_at_every_length() {
     }
 }
 
+/// Returns a batch with one value for each of 100 series, whose keys end in `labels`.
+fn with_labels(labels: impl Fn(u64) -> String) -> Batch {
+    let mut builder = BatchBuilder::new();
+    let layout = builder.add_layout(b"m", [(FieldType::Integer, b"v".as_slice())].into_iter());
+    for at in 0..100 {
+        let key = format!("m,id={at},{}", labels(at)).into_bytes();
+        let series = builder.add_series(series_key::hash(&key), &key);
+        builder.add_row(series, layout, at as i64, &[at as u8]);
+    }
+    builder.finish(7, 1)
+}
+
+fn compressed() -> Batch {
+    let mut batch = with_labels(|_| "job=kubelet,".repeat(20));
+    assert!(batch.is_worth_compressing());
+    batch.compress();
+    batch
+}
+
+fn contents(batch: &Batch) -> Vec<(Vec<u8>, i64, Vec<u8>)> {
+    let keys = batch.series().decode_all();
+    batch.rows().map(|row| (keys.get(row.series).1.to_vec(), row.timestamp, row.values.to_vec())).collect()
+}
+
+#[test]
+fn compressed_batch_keeps_its_rows_and_takes_a_new_header_and_trailer() {
+    let (mut plain, mut batch) = (with_labels(|_| "job=kubelet,".repeat(20)), compressed());
+    for batch in [&mut plain, &mut batch] {
+        batch.mark_types_checked();
+        batch.set_span(Span::standalone(Version::new(9, 2), b""));
+    }
+    assert!(batch.as_bytes().len() * 8 < plain.as_bytes().len(), "{} bytes", batch.as_bytes().len());
+    assert_eq!(peek_plain_len(batch.as_bytes()), Some(plain.as_bytes().len()));
+    let received = Batch::from_bytes(batch.as_bytes().to_vec()).expect("failed to parse the batch");
+    for batch in [batch, received] {
+        assert_eq!((batch.span(), batch.are_types_checked()), (plain.span(), true));
+        assert_eq!((contents(&batch), batch.plain_len()), (contents(&plain), plain.as_bytes().len()));
+    }
+}
+
+#[test]
+fn batch_stays_plain_where_compression_does_not_pay() {
+    assert!(!sample().is_worth_compressing() && !with_labels(|_| "job=a".into()).is_worth_compressing());
+    let hash = |at: u64| format!("{:016x}", series_key::hash(&at.to_le_bytes()));
+    let mut random = with_labels(|at| (0..20).map(|part| hash(20 * at + part)).collect());
+    random.compress();
+    assert_eq!(random.as_bytes().len(), random.plain_len());
+}
+
 proptest! {
     /// Series and timestamps may be in any order.
     #[test]
@@ -99,8 +148,8 @@ proptest! {
     }
 
     #[test]
-    fn mutated_bytes_never_panic(at in 0usize..200, byte: u8) {
-        let mut bytes = sample().into_bytes();
+    fn mutated_bytes_never_panic(at in prop_oneof![0..HEADER_BYTES, 0usize..2000], byte: u8, is_plain: bool) {
+        let mut bytes = if is_plain { sample() } else { compressed() }.into_bytes();
         let at = at % bytes.len();
         bytes[at] = byte;
         if let Ok(batch) = Batch::from_bytes(bytes) {

@@ -9,12 +9,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
-use tidemark_memory::Reservation;
+use tidemark_memory::{Pool, Reservation};
 
 use self::state::{CommitOperation, Completion, PendingCommit, version_min};
 use super::replication::Admission;
 use super::{ShardWrite, Store, WriteOutcome};
-use crate::data::ShardId;
+use crate::data::{Batch, ShardId};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
@@ -28,11 +28,12 @@ const CACHE_ROW_BYTES: usize = 32;
 const APPLY_COST_NS: u64 = 2_000;
 const APPLY_BYTE_COST_NS: u64 = 8;
 
-/// Returns the bytes to reserve in the write pool for `writes`, including the per-row cache overhead.
-fn pool_bytes(writes: &[ShardWrite]) -> u64 {
-    let write_bytes =
-        |write: &ShardWrite| write.batch.as_bytes().len() + CACHE_ROW_BYTES * write.batch.row_count();
-    writes.iter().map(write_bytes).sum::<usize>() as u64
+/// Returns the bytes to reserve in `pool` for `writes`, including the per-row cache overhead.
+fn pool_bytes(writes: &[ShardWrite], pool: &Pool) -> u64 {
+    let sum = |bytes: fn(&Batch) -> usize| writes.iter().map(|write| bytes(&write.batch) as u64).sum::<u64>();
+    let needed = sum(|batch| batch.plain_len() + CACHE_ROW_BYTES * batch.row_count());
+    // Compression must not make a write too large.
+    (needed + sum(|batch| batch.memory_bytes() - batch.plain_len())).min(needed.max(pool.limit()))
 }
 
 /// Counts a write as waiting for pool capacity until dropped.
@@ -77,11 +78,12 @@ impl<D: Disk> Store<D> {
             return Box::pin(self.write_admitted(writes, now_ns)).await;
         }
         inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
-        let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
-        let reservation = self.reserve_capacity(pool_bytes(&writes)).inspect_err(|_| {
-            inner.stats.borrow_mut().writes_rejected += 1;
-            inner.background.signal.raise();
-        })?;
+        let bytes: usize = writes.iter().map(|write| write.batch.plain_len()).sum();
+        let reservation =
+            self.reserve_capacity(pool_bytes(&writes, &inner.pools.write)).inspect_err(|_| {
+                inner.stats.borrow_mut().writes_rejected += 1;
+                inner.background.signal.raise();
+            })?;
         let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write, false)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
         self.enqueue_and_wait(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
@@ -142,7 +144,7 @@ impl<D: Disk> Store<D> {
     /// Does not wait in vain: for a write pool that is too small, a WAL on a full disk, or a read-only store.
     pub async fn wait_for_capacity(&self, writes: &[ShardWrite]) {
         let inner = &*self.0;
-        let (pool, needed) = (&inner.pools.write, pool_bytes(writes));
+        let (pool, needed) = (&inner.pools.write, pool_bytes(writes, &inner.pools.write));
         loop {
             let seen = inner.commit.capacity_freed.count();
             let lacks_memory = self.is_index_full() || pool.free() < needed && needed <= pool.limit();

@@ -57,7 +57,7 @@ impl CommitState {
 /// A write or delete queued for the commit loop.
 pub(super) struct PendingCommit {
     pub work: CommitOperation,
-    /// Size of the operation's WAL entries, excluding their headers.
+    /// Size of the operation's WAL entries, excluding their headers and before compression.
     pub bytes: usize,
     /// Write pool capacity, released once the rows are charged to a cache.
     pub reservation: Option<Reservation>,

@@ -61,7 +61,7 @@ impl<D: Disk> Store<D> {
 
     /// Defers a durable write until the WAL is replayed. `sequence` is the sequence number of its WAL record.
     pub(in crate::store) fn defer_write(&self, write: ShardWrite, sequence: u64) {
-        let bytes = write.batch.as_bytes().len() as u64;
+        let bytes = write.batch.memory_bytes() as u64;
         let memory = self.0.pools.write.charge(bytes);
         let mut unapplied = self.0.replay.unapplied.borrow_mut();
         unapplied.deferred_bytes += bytes;

@@ -202,7 +202,7 @@ impl<D: Disk> HintQueues<D> {
         let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
         let mut unread = queue.newest_record.get();
         let mut records = queue.read((first, last)).await?;
-        let (mut hints, mut bytes, mut rejections) = (Vec::new(), 0, 0);
+        let (mut hints, mut bytes, mut memory, mut rejections) = (Vec::new(), 0, 0, 0);
         loop {
             // Sequence numbers may have holes, because the journal reserves some for its own use.
             let through = match records.next().await? {
@@ -210,12 +210,14 @@ impl<D: Disk> HintQueues<D> {
                 Some(record) if record.sequence <= last => {
                     unread.take_if(|newest| *newest == record.sequence);
                     bytes += record.body.len() as u64;
+                    let known = hints.len();
                     decode_hints(queue, record.body, &mut hints);
+                    memory += hints[known..].iter().map(|it| it.batch.memory_bytes() as u64).sum::<u64>();
                     record.sequence
                 }
                 _ => last,
             };
-            if bytes < self.0.limits.batch_bytes && through < last {
+            if bytes.max(memory) < self.0.limits.batch_bytes && through < last {
                 continue;
             }
             let outcome = self.send_hints(queue, std::mem::take(&mut hints), bytes).await?;
@@ -228,7 +230,7 @@ impl<D: Disk> HintQueues<D> {
             if through == last || rejections == REJECTIONS_MAX {
                 return Ok(outcome);
             }
-            bytes = 0;
+            (bytes, memory) = (0, 0);
         }
     }
 

@@ -27,6 +27,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::binary_enum;
+use tidemark_engine::data::batch::peek_plain_len;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::data::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::index::fields::FieldDefinition;
@@ -65,12 +66,27 @@ pub(crate) struct ReplicaWrite {
 pub(crate) fn decode_batches(mut body: &[u8]) -> Result<Vec<ReplicaWrite>, Malformed> {
     let (mut batches, body) = (Vec::new(), &mut body);
     while !body.is_empty() {
-        let (shard, group, epoch) =
-            (BinaryCodec::take(body)?, BinaryCodec::take(body)?, BinaryCodec::take(body)?);
-        let batch = Batch::from_bytes(BinaryCodec::take(body)?).map_err(|error| Malformed(error.0))?;
+        let (shard, group, epoch, batch) = take_batch(body)?;
+        let batch = Batch::from_bytes(batch.to_vec()).map_err(|error| Malformed(error.0))?;
         batches.push(ReplicaWrite { epoch, write: ShardWrite { shard, group, batch } });
     }
     Ok(batches)
+}
+
+/// Returns the length that the body of a write request would have without compression.
+pub(crate) fn plain_len(mut body: &[u8]) -> usize {
+    let mut length = body.len();
+    while let Ok((.., batch)) = take_batch(&mut body) {
+        length += peek_plain_len(batch).unwrap_or(0).saturating_sub(batch.len());
+    }
+    length
+}
+
+/// Reverses [`encode_batch`].
+fn take_batch<'a>(body: &mut &'a [u8]) -> Result<(ShardId, ShardGroupId, u64, &'a [u8]), Malformed> {
+    let (shard, group, epoch) = (ShardId::take(body)?, ShardGroupId::take(body)?, u64::take(body)?);
+    let length = usize::try_from(u64::take(body)?).unwrap_or(usize::MAX);
+    Ok((shard, group, epoch, body.split_off(..length).ok_or(Malformed("truncated batch"))?))
 }
 
 /// A replica's result for one batch.
@@ -334,7 +350,7 @@ mod tests {
         ) {
             let _ = decode_write_results(&bytes, count);
             let _ = decode_fields_response(&bytes);
-            let _ = decode_batches(&bytes);
+            let _ = (decode_batches(&bytes), plain_len(&bytes));
         }
     }
 }

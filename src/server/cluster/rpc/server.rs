@@ -189,10 +189,11 @@ impl Server {
 
     /// Spawns the handler for a request.
     fn dispatch(&self, from: NodeId, incarnation: u64, request: Request) {
-        let Request { method: method_number, body, responder, memory } = request;
-        let Some(method) = RpcMethod::from_number(method_number) else {
-            return responder.sender().reject_unsupported();
+        let Some(method) = RpcMethod::from_number(request.method) else {
+            return request.responder.sender().reject_unsupported();
         };
+        let bytes = self.service.plain_len(method, &request.body) as u64;
+        let Some(Request { body, responder, memory, .. }) = request.grow_to(bytes) else { return };
         if !self.handshaker.auth.serves(method) {
             return responder.end();
         }

@@ -20,6 +20,11 @@ pub(crate) trait Service: 'static {
         body: Vec<u8>,
         responder: Box<dyn Responder>,
     ) -> LocalFuture<()>;
+
+    /// Returns the size of a request once it is decompressed, for which it is charged before it is served.
+    fn plain_len(&self, _: RpcMethod, body: &[u8]) -> usize {
+        body.len()
+    }
 }
 
 /// Sends the response to an RPC.
