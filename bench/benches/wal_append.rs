@@ -1,6 +1,5 @@
-//! Benchmarks the CPU cost of one WAL group commit: encoding the record, optional lz4 compression, the
-//! checksum and submitting the write. The disk discards the bytes, so the results do not include copying them
-//! to storage.
+//! Benchmarks the CPU cost of one WAL group commit: encoding the record, the checksum and submitting the
+//! write. The disk discards the bytes, so the results do not include copying them to storage.
 //!
 //! Points follow the Time Series Benchmark Suite (TSBS): ten tags, ten small integers and one series per
 //! host. Each commit has one batch of 100 to 5,000 points. The target is at most 0.15 µs per point.
@@ -14,7 +13,6 @@ use futures_lite::future::block_on;
 use tidemark_engine::data::{Batch, BatchBuilder, ShardGroupId, ShardId};
 use tidemark_engine::disk::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use tidemark_engine::error::Result;
-use tidemark_engine::journal::{Compression, JournalOptions};
 use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay};
 use tidemark_model::varint::{put_varint, zigzag};
 use tidemark_model::{FieldType, series_key};
@@ -117,9 +115,8 @@ fn batch(points: u64) -> Batch {
     builder.finish(1, 1)
 }
 
-fn wal(disk: &NullDisk, compression: Compression) -> Wal<NullDisk> {
-    let journal = JournalOptions { compression, ..JournalOptions::preallocated() };
-    let options = WalOptions { journal, live_bytes_max: u64::MAX };
+fn wal(disk: &NullDisk) -> Wal<NullDisk> {
+    let options = WalOptions { live_bytes_max: u64::MAX, ..WalOptions::default() };
     let (wal, _) = block_on(async { WalReplay::open(disk.clone(), 1, options).await?.finish(0).await })
         .expect("the null disk cannot fail");
     wal
@@ -130,27 +127,22 @@ fn append(criterion: &mut Criterion) {
     for points in [100, 1000, 5000] {
         let batch = batch(points);
         group.throughput(Throughput::Elements(points));
-        for (name, compression) in [("plain", Compression::Never), ("lz4", Compression::Adaptive)] {
-            let disk = NullDisk::default();
-            let wal = wal(&disk, compression);
-            let (shard, group_id) = (ShardId(1), ShardGroupId(1));
-            let id = BenchmarkId::new(name, points);
-            group.bench_with_input(id, &batch, |bencher, batch| {
-                bencher.iter(|| {
-                    let entry = Entry::Write { shard, group: group_id, batch: batch.as_bytes() };
-                    let sequence = block_on(wal.append(&[entry])).expect("the null disk cannot fail");
-                    wal.mark_snapshotted(shard, sequence);
-                    if wal.stats().segments_now > 4 {
-                        block_on(wal.run_maintenance()).expect("the null disk cannot fail");
-                    }
-                });
+        let disk = NullDisk::default();
+        let wal = wal(&disk);
+        let (shard, group_id) = (ShardId(1), ShardGroupId(1));
+        let id = BenchmarkId::from_parameter(points);
+        group.bench_with_input(id, &batch, |bencher, batch| {
+            bencher.iter(|| {
+                let entry = Entry::Write { shard, group: group_id, batch: batch.as_bytes() };
+                let sequence = block_on(wal.append(&[entry])).expect("the null disk cannot fail");
+                wal.mark_snapshotted(shard, sequence);
+                if wal.stats().segments_now > 4 {
+                    block_on(wal.run_maintenance()).expect("the null disk cannot fail");
+                }
             });
-            let bytes = disk.written.get() / wal.stats().records.max(1);
-            println!(
-                "{name} {points}: batch {} B, written {bytes} B per group commit",
-                batch.as_bytes().len()
-            );
-        }
+        });
+        let bytes = disk.written.get() / wal.stats().records.max(1);
+        println!("{points}: batch {} B, written {bytes} B per group commit", batch.as_bytes().len());
     }
     group.finish();
 }

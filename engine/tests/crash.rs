@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use futures_lite::future::{block_on, or};
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
 
-use crate::support::workload::{History, valid_states, workload};
+use crate::support::workload::{History, recycling_options, valid_states, workload};
 use crate::support::{
     Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,
 };
@@ -19,7 +19,7 @@ const RECOVERY_CHANGES: u64 = 25;
 
 /// Opens a store, runs the workload, and closes the store.
 async fn run_workload(disk: &SimDisk, history: &RefCell<History>) -> tidemark_engine::Result<()> {
-    let store = open(disk, options(0, &[0])).await?;
+    let store = open(disk, recycling_options()).await?;
     crate::support::with_commit_loop(&store, async {
         workload(&store, history).await?;
         store.close(true).await
@@ -49,8 +49,12 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
     block_on(run_workload(&disk, &history)).expect("workload failed");
     let changes = disk.changes();
     assert!(changes > 60, "the workload made only {changes} disk changes");
+    let mut has_recycled = false;
     for change in 0..changes {
         let (disk, history) = run_until_change(change);
+        let has_records = |bytes: &[u8]| bytes.starts_with(b"TMJR");
+        has_recycled |=
+            disk.files().iter().any(|(path, bytes)| path.ends_with(".spare") && has_records(bytes));
         let allowed_states = valid_states(&history);
         let mut disk = disk.crash();
         // Lose power again during replay.
@@ -58,12 +62,12 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
         replaying.stop_at_change(change % 5, StopMode::Hangs);
         block_on(or(
             async {
-                let _ = open(&replaying, options(0, &[0])).await;
+                let _ = open(&replaying, recycling_options()).await;
             },
             replaying.stopped(),
         ));
         disk = disk.crash();
-        let store = block_on(open(&disk, options(0, &[0]))).expect("open failed after power loss");
+        let store = block_on(open(&disk, recycling_options())).expect("open failed after power loss");
         let stored = run(&store, async {
             let stored = normalized(read_all(&store).await.expect("read failed"));
             run_until_idle(&store, 100 * SECOND).await.expect("background work failed");
@@ -79,6 +83,7 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
             "power loss at change {change}: {stored:?} is not one of {allowed_states:?}"
         );
     }
+    assert!(has_recycled, "the workload recycled no WAL segment");
 }
 
 /// If only the process is killed, the page cache survives, so the next process can read data that was never
@@ -95,14 +100,14 @@ fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
         disk.stop_at_change(power_loss_at, StopMode::Hangs);
         block_on(or(
             async {
-                if let Ok(store) = open(&disk, options(0, &[0])).await {
+                if let Ok(store) = open(&disk, recycling_options()).await {
                     let _ =
                         crate::support::with_commit_loop(&store, run_until_idle(&store, 100 * SECOND)).await;
                 }
             },
             disk.stopped(),
         ));
-        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed after power loss");
+        let store = block_on(open(&disk.crash(), recycling_options())).expect("open failed after power loss");
         let when = format!("killed at change {change}, power loss {power_loss_at} changes later");
         assert!(
             store.replays().iter().all(|wal| wal.report.corruptions.is_empty()),

@@ -10,8 +10,8 @@ use futures_lite::future::block_on;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::{Error, Result};
 
-use crate::support::workload::{History, valid_states, workload};
-use crate::support::{Model, normalized, open, options, read_all, run, with_commit_loop};
+use crate::support::workload::{History, recycling_options, valid_states, workload};
+use crate::support::{Model, normalized, open, read_all, run, with_commit_loop};
 
 /// The result of opening and reading a corrupted store.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ fn killed_store() -> (SimDisk, Model) {
     let disk = SimDisk::new(3);
     let history = RefCell::new(History::default());
     block_on(async {
-        let store = open(&disk, options(0, &[0])).await.expect("open failed");
+        let store = open(&disk, recycling_options()).await.expect("open failed");
         with_commit_loop(&store, workload(&store, &history)).await.expect("workload failed");
     });
     let mut contents = valid_states(&history.borrow());
@@ -40,7 +40,7 @@ fn killed_store() -> (SimDisk, Model) {
 
 /// Opens the store. Returns its contents and the paths of the files that were reported as corrupt.
 fn read(disk: &SimDisk) -> Result<(Model, Vec<String>)> {
-    let store = block_on(open(disk, options(0, &[0])))?;
+    let store = block_on(open(disk, recycling_options()))?;
     let model = run(&store, read_all(&store))?;
     let (replays, types) = (store.replays(), store.take_field_corruptions());
     let corruptions = replays.iter().flat_map(|wal| &wal.report.corruptions).chain(&types);

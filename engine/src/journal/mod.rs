@@ -6,8 +6,8 @@
 //!   returns a [`Journal`] that appends after the last record.
 //! - [`Journal::append`] returns when the record is durable. Only one record is in flight at a time. The WAL
 //!   implements group commit by combining all waiting writes into one [`Record`].
-//! - A segment is either preallocated or grows with each record. The WAL needs low latency, so its segments
-//!   are zeroed once and recycled by renaming, except at low write rates; see [`Journal::set_preallocating`].
+//! - A segment is either preallocated or grows with each record. Overwriting is faster, so the WAL recycles
+//!   its segments by renaming, and may zero new ones; see [`Journal::set_preallocating`].
 //!
 //! Invariants:
 //! 1. A block that holds acknowledged data is never rewritten while its segment is live.
@@ -22,6 +22,8 @@ mod segment;
 #[cfg(test)]
 mod tests;
 mod writer;
+
+use crate::disk::BLOCK_BYTES;
 
 pub use record::Record;
 pub use replay::{Corruption, Progress, Replay, ReplayReport, ReplayedRecord};
@@ -40,16 +42,11 @@ const PREFETCH_SEGMENTS: usize = 2;
 /// server log still has the details of its corruption.
 pub(crate) const QUARANTINED_SEGMENTS_MAX: usize = 16;
 
+/// The number of released segments that a journal keeps for reuse, unless its owner asks for more.
+pub(crate) const SPARES_MIN: usize = 2;
+
 /// The subdirectory to which corrupt segments are moved when they are released.
 pub(crate) const QUARANTINE: &str = "quarantine";
-
-/// The compression policy for record payloads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Compression {
-    Never,
-    /// Compresses while the ratio is at least [`record::RATIO_MIN`], and otherwise retries periodically.
-    Adaptive,
-}
 
 /// How a journal lays out its segments.
 #[derive(Debug, Clone, Copy)]
@@ -58,9 +55,6 @@ pub struct JournalOptions {
     /// size.
     pub segment_bytes: u64,
     pub is_preallocated: bool,
-    /// Maximum number of released segments to keep for reuse instead of deleting them.
-    pub spare_segments_max: usize,
-    pub compression: Compression,
     /// Bytes of disk space that must remain free after a new segment is created. This leaves room for the
     /// snapshot that must be written before old segments can be released.
     pub free_bytes_min: u64,
@@ -75,10 +69,6 @@ impl JournalOptions {
         Self {
             segment_bytes: 8 * 1024 * 1024,
             is_preallocated: true,
-            spare_segments_max: 2,
-            // LZ4 shrinks a batch of TSBS points to a third, but costs 0.15 to 0.22 us of CPU per point,
-            // while the rest of an append costs 0.03 us. Few disks are slow enough to benefit.
-            compression: Compression::Never,
             free_bytes_min: 32 * 1024 * 1024,
             prefetch_segments: PREFETCH_SEGMENTS,
         }
@@ -89,10 +79,16 @@ impl JournalOptions {
         Self {
             segment_bytes: 4 * 1024 * 1024,
             is_preallocated: false,
-            spare_segments_max: 0,
-            compression: Compression::Never,
             free_bytes_min: 0,
             prefetch_segments: PREFETCH_SEGMENTS,
         }
+    }
+
+    /// Returns whether a file of this length is worth reusing. One that grew ends where its next record did
+    /// not fit, and keeps that length.
+    fn recycles(&self, file_bytes: u64) -> bool {
+        self.is_preallocated
+            && (self.segment_bytes / 2..=self.segment_bytes).contains(&file_bytes)
+            && file_bytes.is_multiple_of(BLOCK_BYTES as u64)
     }
 }

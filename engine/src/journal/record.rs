@@ -3,20 +3,19 @@
 //!
 //!      0  u32  magic 0x524a_4d54 ("TMJR")
 //!      4  u32  crc32c of bytes 8..48
-//!      8  u32  crc32c of the stored body
-//!     12  u32  length of the stored body
-//!     16  u32  length of the body
-//!     20  u32  flags: 1 = the stored body is an LZ4 block, 2 = marker record (skipped by replay)
+//!      8  u32  crc32c of the body
+//!     12  u32  length of the body
+//!     16  u32  the same length
+//!     20  u32  flags: 2 = marker record (skipped by replay)
 //!     24  u64  sequence
 //!     32  u64  epoch of its segment
 //!     40  u64  highest sequence known durable when it was written
-//!     48  ...  stored body
+//!     48  ...  body
 //!
 //! The header and body have separate checksums, so the end of a record is known even if its body is torn.
 
 use std::ops::Range;
 
-use super::Compression;
 use crate::checksum;
 use crate::data::batch::{le_u32, le_u64};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
@@ -27,17 +26,7 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 /// The largest body, which replay must be able to hold in memory. Far above the largest accepted request.
 pub(crate) const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Below this compression ratio, the CPU cost outweighs the saved disk bandwidth.
-pub(super) const RATIO_MIN: f64 = 1.3;
-
-/// Smaller bodies are not compressed, because they occupy only one or two blocks anyway.
-const COMPRESSED_BYTES_MIN: usize = 2 * BLOCK_BYTES;
-
-/// The number of bodies stored uncompressed after one that compressed poorly.
-const COMPRESSION_BACKOFF_BODIES: u32 = 255;
-
 const MAGIC: u32 = 0x524a_4d54;
-const FLAG_LZ4: u32 = 1;
 const FLAG_MARKER: u32 = 2;
 
 /// A record under construction. The body is written in place, after space reserved for the header.
@@ -85,8 +74,6 @@ impl Record {
 /// An encoded record. Its size on disk is known, but it has no sequence number or segment yet.
 pub(super) struct EncodedRecord {
     buffer: AlignedBuffer,
-    /// Length of the body before compression.
-    raw_len: u32,
     flags: u32,
 }
 
@@ -98,56 +85,19 @@ pub(super) struct RecordPosition {
     pub durable_sequence: u64,
 }
 
-/// Encodes records, compressing their bodies while the ratio is good enough.
-pub(super) struct RecordEncoder {
-    compression: Compression,
-    /// Number of further bodies to store uncompressed before trying compression again.
-    backoff_remaining: u32,
-    scratch: AlignedBuffer,
-}
-
-impl RecordEncoder {
-    pub(super) fn new(compression: Compression) -> Self {
-        Self { compression, backoff_remaining: 0, scratch: AlignedBuffer::new() }
-    }
-
-    pub(super) fn encode(&mut self, record: Record) -> Result<EncodedRecord> {
-        let raw_len = record.body_len();
-        if raw_len > RECORD_BYTES_MAX {
-            let (requested, max) = (raw_len as u64, RECORD_BYTES_MAX as u64);
+impl EncodedRecord {
+    /// Fails if the record is too large.
+    pub(super) fn new(record: Record) -> Result<Self> {
+        let (requested, max) = (record.body_len() as u64, RECORD_BYTES_MAX as u64);
+        if requested > max {
             return Err(Error::Limit { name: "journal record".into(), requested, max });
         }
-        let raw_len = raw_len as u32;
-        let mut encoded = EncodedRecord { buffer: record.buffer, raw_len, flags: 0 };
-        if self.compression == Compression::Adaptive && raw_len as usize >= COMPRESSED_BYTES_MIN {
-            match self.backoff_remaining {
-                0 => self.compress(&mut encoded),
-                _ => self.backoff_remaining -= 1,
-            }
-        }
-        Ok(encoded)
+        Ok(Self { buffer: record.buffer, flags: 0 })
     }
 
-    fn compress(&mut self, encoded: &mut EncodedRecord) {
-        let raw = &encoded.buffer.as_slice()[RECORD_HEADER_BYTES..];
-        let max_len = lz4_flex::block::get_maximum_output_size(raw.len());
-        self.scratch.resize(RECORD_HEADER_BYTES + max_len);
-        let output = &mut self.scratch.as_mut_slice()[RECORD_HEADER_BYTES..];
-        match lz4_flex::block::compress_into(raw, output) {
-            Ok(length) if raw.len() as f64 >= length as f64 * RATIO_MIN => {
-                self.scratch.resize(RECORD_HEADER_BYTES + length);
-                std::mem::swap(&mut self.scratch, &mut encoded.buffer);
-                encoded.flags |= FLAG_LZ4;
-            }
-            _ => self.backoff_remaining = COMPRESSION_BACKOFF_BODIES,
-        }
-    }
-}
-
-impl EncodedRecord {
     /// Creates an empty marker record, whose presence proves that all earlier records are durable.
     pub(super) fn marker() -> Self {
-        Self { buffer: Record::new().buffer, raw_len: 0, flags: FLAG_MARKER }
+        Self { buffer: Record::new().buffer, flags: FLAG_MARKER }
     }
 
     pub(super) fn is_marker(&self) -> bool {
@@ -166,7 +116,7 @@ impl EncodedRecord {
         let mut header = [0; RECORD_HEADER_BYTES];
         header[8..12].copy_from_slice(&body_crc.to_le_bytes());
         header[12..16].copy_from_slice(&stored_len.to_le_bytes());
-        header[16..20].copy_from_slice(&self.raw_len.to_le_bytes());
+        header[16..20].copy_from_slice(&stored_len.to_le_bytes());
         header[20..24].copy_from_slice(&self.flags.to_le_bytes());
         header[24..32].copy_from_slice(&position.sequence.to_le_bytes());
         header[32..40].copy_from_slice(&position.epoch.to_le_bytes());
@@ -187,7 +137,6 @@ pub(super) struct Header {
     pub durable_sequence: u64,
     body_crc: u32,
     stored_len: u32,
-    raw_len: u32,
     flags: u32,
 }
 
@@ -201,16 +150,16 @@ impl Header {
         if !checksum::verify(&header[8..], le_u32(header, 4)) {
             return None;
         }
+        let second_length = le_u32(header, 16);
         let header = Self {
             sequence: le_u64(header, 24),
             durable_sequence: le_u64(header, 40),
             body_crc: le_u32(header, 8),
             stored_len: le_u32(header, 12),
-            raw_len: le_u32(header, 16),
             flags: le_u32(header, 20),
         };
-        let lengths_are_valid = header.raw_len as usize <= RECORD_BYTES_MAX
-            && (header.flags & FLAG_LZ4 != 0 || header.stored_len == header.raw_len);
+        let lengths_are_valid =
+            header.stored_len as usize <= RECORD_BYTES_MAX && header.stored_len == second_length;
         (lengths_are_valid && header.sequence > 0).then_some(header)
     }
 
@@ -223,36 +172,13 @@ impl Header {
         (RECORD_HEADER_BYTES + self.stored_len as usize).next_multiple_of(BLOCK_BYTES)
     }
 
-    /// Verifies the body of the record at offset `at`, and returns its range in `bytes`. If the body is
-    /// compressed, decompresses it into `body` and returns `None`. The error describes the corruption.
-    pub(super) fn read_body(
-        &self,
-        bytes: &[u8],
-        at: usize,
-        body: &mut Vec<u8>,
-    ) -> Result<Option<Range<usize>>, &'static str> {
+    /// Verifies the body of the record at offset `at`, and returns its range in `bytes`. The error describes
+    /// the corruption.
+    pub(super) fn read_body(&self, bytes: &[u8], at: usize) -> Result<Range<usize>, &'static str> {
         let start = at + RECORD_HEADER_BYTES;
         let range = start..start + self.stored_len as usize;
         let stored = bytes.get(range.clone()).ok_or("record extends past the end of the file")?;
-        if !checksum::verify(stored, self.body_crc) {
-            return Err("record body checksum mismatch");
-        }
-        if self.flags & FLAG_LZ4 == 0 {
-            return Ok(Some(range));
-        }
-        body.clear();
-        body.resize(self.raw_len as usize, 0);
-        match lz4_flex::block::decompress_into(stored, body) {
-            Ok(length) if length == self.raw_len as usize => Ok(None),
-            _ => Err("failed to decompress record body"),
-        }
-    }
-
-    /// Returns whether the body is complete and matches its checksum, without decompressing it.
-    pub(super) fn body_is_valid(&self, bytes: &[u8], at: usize) -> bool {
-        let start = at + RECORD_HEADER_BYTES;
-        let stored = bytes.get(start..start + self.stored_len as usize);
-        stored.is_some_and(|stored| checksum::verify(stored, self.body_crc))
+        if checksum::verify(stored, self.body_crc) { Ok(range) } else { Err("record body checksum mismatch") }
     }
 }
 

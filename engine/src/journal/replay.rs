@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use super::record::{Header, RECORD_HEADER_BYTES, looks_like_record_start};
-use super::segment::{FileKind, Segment, SegmentId, parse_name};
+use super::segment::{FileKind, Segment, SegmentId, Spare, parse_name};
 use super::writer::{Journal, RecoveredState};
 use super::{FIRST_SEQUENCE, JournalOptions};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
@@ -78,8 +78,7 @@ pub struct Replay<D: Disk> {
     leftovers: Vec<String>,
     /// Segments that precede the newest snapshot segment, which replaces all of their records.
     superseded: Vec<Segment>,
-    /// The epochs that name the preallocated files awaiting reuse.
-    spares: Vec<u64>,
+    spares: Vec<Spare>,
     /// The highest epoch in any file name.
     epoch_max: u64,
     /// The index of the segment being read.
@@ -90,8 +89,6 @@ pub struct Replay<D: Disk> {
     expected_sequence: u64,
     /// The offset in the last segment at which appends can resume, or `None` if they need a new segment.
     resume_offset: Option<u64>,
-    /// The decompressed body of the current record, if it was compressed.
-    body: Vec<u8>,
     bytes_read: u64,
     report: ReplayReport,
 }
@@ -123,12 +120,11 @@ impl Prefetch {
 }
 
 enum ReadOutcome {
-    /// A record. `stored` is its body's range in the segment, or `None` if it was decompressed into
-    /// `Replay::body`.
+    /// A record. `stored` is its body's range in the segment.
     Record {
         sequence: u64,
         is_marker: bool,
-        stored: Option<Range<usize>>,
+        stored: Range<usize>,
     },
     End,
 }
@@ -150,7 +146,6 @@ impl<D: Disk> Replay<D> {
             prefetches: VecDeque::new(),
             expected_sequence: FIRST_SEQUENCE,
             resume_offset: None,
-            body: Vec::new(),
             bytes_read: 0,
             report: ReplayReport::default(),
         };
@@ -170,15 +165,13 @@ impl<D: Disk> Replay<D> {
                         used_bytes: 0,
                         file_bytes,
                         is_corrupt: false,
-                        is_recyclable: self.options.is_preallocated
-                            && !is_snapshot
-                            && file_bytes == self.options.segment_bytes,
+                        is_recyclable: !is_snapshot,
                     });
                 }
                 FileKind::Spare { epoch } => {
                     self.epoch_max = self.epoch_max.max(epoch);
-                    match entry.length == self.options.segment_bytes && self.options.is_preallocated {
-                        true => self.spares.push(epoch),
+                    match self.options.recycles(entry.length) {
+                        true => self.spares.push(Spare { epoch, file_bytes: entry.length }),
                         false => self.leftovers.push(entry.name),
                     }
                 }
@@ -213,11 +206,6 @@ impl<D: Disk> Replay<D> {
     /// Sets the options for the journal that [`Replay::finish`] returns.
     pub(crate) fn with_options(mut self, options: JournalOptions) -> Self {
         self.options = options;
-        if !options.is_preallocated {
-            for segment in &mut self.segments {
-                segment.is_recyclable = false;
-            }
-        }
         self
     }
 
@@ -237,9 +225,7 @@ impl<D: Disk> Replay<D> {
                 ReadOutcome::Record { is_marker: true, .. } => {}
                 ReadOutcome::Record { sequence, stored, .. } => {
                     self.report.records += 1;
-                    let in_segment =
-                        self.loaded.as_ref().zip(stored).and_then(|(loaded, range)| loaded.bytes.get(range));
-                    let body = in_segment.unwrap_or(&self.body);
+                    let body = self.loaded.as_ref().map_or(&[][..], |loaded| &loaded.bytes[stored]);
                     return Ok(Some(ReplayedRecord { sequence, segment: segment.id, body }));
                 }
                 ReadOutcome::End => self.end_segment(&segment),
@@ -359,7 +345,7 @@ impl<D: Disk> Replay<D> {
             if let Some(header) = Header::read(&loaded.bytes, loaded.at, epoch)
                 && header.sequence == self.expected_sequence
             {
-                match header.read_body(&loaded.bytes, loaded.at, &mut self.body) {
+                match header.read_body(&loaded.bytes, loaded.at) {
                     Ok(stored) => {
                         loaded.at += header.padded_len();
                         loaded.records += 1;
@@ -411,8 +397,8 @@ impl<D: Disk> Replay<D> {
             self.expected_sequence = lost.end;
             self.record_corruption(at, lost, "snapshot contains no records");
         } else {
-            // A growing segment is never recycled and is written in whole blocks, so any trailing data is a
-            // torn write.
+            // A journal without preallocation recycles nothing and writes whole blocks, so any trailing data
+            // is a torn write.
             let has_trailing_data = !self.options.is_preallocated
                 && (!bytes.len().is_multiple_of(BLOCK_BYTES)
                     || bytes.get(at..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)));
@@ -420,7 +406,8 @@ impl<D: Disk> Replay<D> {
             if is_torn {
                 self.report.torn_tail = Some((self.path_of(segment), at as u64));
             }
-            let is_untouched = at == 0 && segment.is_recyclable && !is_torn;
+            let is_untouched =
+                at == 0 && segment.is_recyclable && self.options.recycles(segment.file_bytes) && !is_torn;
             let ends_cleanly = !self.options.is_preallocated && at == bytes.len();
             if (is_untouched || ends_cleanly) && !self.segments[self.segment_index].is_corrupt {
                 self.resume_offset = Some(at as u64);
@@ -505,7 +492,7 @@ impl LoadedSegment {
             let proves_durable = header.durable_sequence >= expected
                 && header.sequence > expected
                 && header.sequence < sequence_end;
-            if proves_durable && header.body_is_valid(&self.bytes, at) {
+            if proves_durable && header.read_body(&self.bytes, at).is_ok() {
                 return Some((at, header));
             }
             // Skip the whole body, so that its contents are never mistaken for a record.

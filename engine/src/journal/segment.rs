@@ -31,7 +31,7 @@ pub(super) struct Segment {
     /// Length of the file.
     pub file_bytes: u64,
     pub is_corrupt: bool,
-    /// Whether the file can be reused: it has the standard length, and no write to it can be in flight.
+    /// Whether the file can be reused if its length suits: it is no snapshot, and no write can be in flight.
     pub is_recyclable: bool,
 }
 
@@ -39,6 +39,14 @@ impl Segment {
     pub(super) fn name(&self) -> String {
         segment_name(self.id, self.is_snapshot)
     }
+}
+
+/// A file that is ready to become a segment. All its blocks have been written, with zeros or old records.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Spare {
+    /// The last epoch in which it was used.
+    pub epoch: u64,
+    pub file_bytes: u64,
 }
 
 /// A parsed file name from a journal's directory.

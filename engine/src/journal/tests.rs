@@ -15,20 +15,14 @@ const DIR: &str = "wal/1";
 const SEGMENT_BYTES: u64 = 8 * BLOCK_BYTES as u64;
 
 fn preallocated() -> JournalOptions {
-    JournalOptions {
-        segment_bytes: SEGMENT_BYTES,
-        free_bytes_min: 0,
-        compression: Compression::Adaptive,
-        ..JournalOptions::preallocated()
-    }
+    JournalOptions { segment_bytes: SEGMENT_BYTES, free_bytes_min: 0, ..JournalOptions::preallocated() }
 }
 
 fn growing() -> JournalOptions {
     JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::without_preallocation() }
 }
 
-/// Returns a body that starts with `number`. Some bodies exceed a block or a segment, and some are
-/// compressible.
+/// Returns a body that starts with `number`. Some bodies exceed a block or a segment.
 fn body(number: u64) -> Vec<u8> {
     let length = match number % 7 {
         3 => 3 * BLOCK_BYTES,
@@ -40,8 +34,7 @@ fn body(number: u64) -> Vec<u8> {
     let mut state = number;
     while bytes.len() < length {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        let byte = if number.is_multiple_of(2) { (state >> 60) as u8 } else { (state >> 56) as u8 };
-        bytes.push(byte);
+        bytes.push((state >> 56) as u8);
     }
     bytes
 }
@@ -99,8 +92,9 @@ fn records_are_replayed_across_segments_and_restarts() {
 fn recycled_segments_never_replay_old_records() {
     let disk = SimDisk::new(2);
     let mut next = 1;
-    for _ in 0..5 {
+    for session in 0..6 {
         let (journal, _, _) = block_on(open(&disk, preallocated())).unwrap();
+        journal.set_preallocating(session % 3 == 2);
         block_on(async {
             for _ in 0..40 {
                 let appended = journal.append(&body(next * 2)).await.unwrap();
@@ -117,6 +111,30 @@ fn recycled_segments_never_replay_old_records() {
         assert_eq!(sequences, (next - remaining.len() as u64..next).collect::<Vec<_>>());
         assert!(remaining.iter().all(|(sequence, bytes)| bytes == &body(sequence * 2)));
     }
+}
+
+#[test]
+fn grown_segments_are_recycled_without_zeroing() {
+    let disk = SimDisk::new(2);
+    block_on(async {
+        let (journal, _, _) = open(&disk, preallocated()).await.unwrap();
+        journal.set_preallocating(false);
+        journal.limit_spares(usize::MAX).await.unwrap();
+        let mut peak_bytes = None;
+        for round in 1..4 {
+            for _ in 0..20 {
+                journal.append(&[round; 2 * BLOCK_BYTES]).await.unwrap();
+            }
+            journal.release(u64::MAX).await.unwrap();
+            assert_eq!(disk.written_bytes(), u64::from(round) * 20 * 3 * BLOCK_BYTES as u64);
+            assert!(disk.used_bytes() <= *peak_bytes.get_or_insert(disk.used_bytes()) + SEGMENT_BYTES);
+            assert!(journal.spare_count() >= 9);
+        }
+        journal.limit_spares(1).await.unwrap();
+        assert_eq!(disk.files().len(), 2);
+        let (_, records, _) = open(&disk.crash(), preallocated()).await.unwrap();
+        assert!(records.len() == 2 && records.iter().all(|(_, body)| body[0] == 3));
+    });
 }
 
 #[test]
@@ -150,6 +168,8 @@ async fn run_session(
     assert_eq!(report.corruptions, []);
     let start = journal.next_sequence();
     acknowledged.borrow_mut().records.retain(|sequence| *sequence < start);
+    // The first session's segments grow, and the second recycles them among zeroed ones.
+    journal.set_preallocating(start > FIRST_SEQUENCE);
     for step in 0..14 {
         let sequence = journal.append(&body(journal.next_sequence())).await?.sequence;
         acknowledged.borrow_mut().records.push(sequence);

@@ -62,7 +62,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the entry's size in a record.
-    fn encoded_len(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         ENTRY_HEADER_BYTES + self.parts().2.len()
     }
 

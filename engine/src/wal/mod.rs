@@ -12,7 +12,7 @@
 //! The WAL does not interpret batches, assign shards to cores or schedule snapshots.
 //!
 //! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted. A *spare* is
-//! a preallocated segment file that is ready to become the next segment.
+//! a zeroed or recycled file that is ready to become the next segment.
 
 mod entry;
 mod rate;
@@ -26,7 +26,7 @@ use std::cell::{Cell, RefCell};
 use crate::data::ShardId;
 use crate::disk::{BLOCK_BYTES, Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
-use crate::journal::{Journal, JournalOptions};
+use crate::journal::{Journal, JournalOptions, SPARES_MIN};
 use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
@@ -39,6 +39,9 @@ pub use replay::{ReplayedGroup, WalReplay};
 const FREE_SPACE_DIVISOR: u64 = 8;
 /// A lack of disk space does not lower the size limit below this many segments, or 256 MiB by default.
 const SEGMENTS_MIN: u64 = 32;
+/// Extending a file makes the file system log about this much. Zeroing a segment first writes each record's
+/// bytes twice instead, which pays only for smaller records.
+const SMALL_RECORD_BYTES: u64 = 4 * BLOCK_BYTES as u64;
 
 /// The layout and size limit of a WAL.
 #[derive(Debug, Clone, Copy)]
@@ -73,7 +76,10 @@ pub struct Wal<D: Disk> {
     journal: Journal<D>,
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
-    rate: Cell<WriteRate>,
+    /// The rates of all records, and of the small ones.
+    rates: Cell<(WriteRate, WriteRate)>,
+    /// Whether released segments will be needed again soon.
+    is_busy: Cell<bool>,
     /// The size limit, given the last known free disk space.
     live_bytes_max: Cell<u64>,
     /// Signaled when maintenance is needed, and on close.
@@ -97,7 +103,8 @@ impl<D: Disk> Wal<D> {
             journal,
             options,
             watermarks: RefCell::new(watermarks),
-            rate: Cell::default(),
+            rates: Cell::default(),
+            is_busy: Cell::new(false),
             live_bytes_max: Cell::new(options.live_bytes_max),
             maintenance_needed: Signal::new(),
             is_closed: Cell::new(false),
@@ -105,13 +112,19 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Records that about `bytes` of entries will be appended next, in order to measure the write rate. Once
-    /// this has been called, segments are preallocated only while that rate is high.
+    /// Records that about `bytes` of entries will be appended next, or with 0 that time has passed, in order
+    /// to measure the write rate. Once this has been called, new segments are zeroed only for a high rate of
+    /// small records.
     pub(crate) fn expect_append(&self, bytes: u64, now_ns: u64) {
-        let mut rate = self.rate.get();
-        let recent_bytes = rate.add(bytes.next_multiple_of(BLOCK_BYTES as u64), now_ns);
-        self.rate.set(rate);
-        self.journal.set_preallocating(recent_bytes > self.options.journal.segment_bytes);
+        let ((mut all, mut small), bytes) = (self.rates.get(), bytes.next_multiple_of(BLOCK_BYTES as u64));
+        let small_bytes = if bytes <= SMALL_RECORD_BYTES { bytes } else { 0 };
+        let segment_bytes = self.options.journal.segment_bytes;
+        self.is_busy.set(all.add(bytes, now_ns) > segment_bytes);
+        self.journal.set_preallocating(small.add(small_bytes, now_ns) > segment_bytes);
+        self.rates.set((all, small));
+        if bytes == 0 && !self.is_busy.get() && self.has_many_spares() {
+            self.maintenance_needed.raise();
+        }
     }
 
     /// Writes the entries as one record, and returns its sequence once it is durable. If the future is
@@ -140,7 +153,8 @@ impl<D: Disk> Wal<D> {
         stats.entries += entries.len() as u64;
         stats.entry_bytes += bytes;
         self.stats.set(stats);
-        if self.journal.needs_spare() || self.journal.segment_count() > segment_count && self.is_large() {
+        let has_rolled = self.journal.segment_count() > segment_count;
+        if self.journal.needs_spare() || has_rolled && (self.is_large() || self.has_many_spares()) {
             self.maintenance_needed.raise();
         }
         Ok(appended.sequence)
@@ -161,6 +175,10 @@ impl<D: Disk> Wal<D> {
     /// Returns whether the WAL is near a size at which the free disk space may limit it.
     fn is_large(&self) -> bool {
         self.journal.live_bytes() > SEGMENTS_MIN / 2 * self.options.journal.segment_bytes
+    }
+
+    fn has_many_spares(&self) -> bool {
+        self.journal.spare_count() > SPARES_MIN
     }
 
     /// Records that the shard's entries up to and including `through` are durable in its files, or obsolete.
@@ -243,16 +261,23 @@ impl<D: Disk> Wal<D> {
 
     /// Runs one round of [`Wal::maintenance_loop`].
     pub async fn run_maintenance(&self) -> Result<()> {
+        let (segment_bytes, is_busy) = (self.options.journal.segment_bytes, self.is_busy.get());
+        let share = match self.is_large() || is_busy {
+            true => self.journal.free_bytes().await.unwrap_or(0) / FREE_SPACE_DIVISOR,
+            false => 0,
+        };
         if self.is_large() {
-            let share = self.journal.free_bytes().await.unwrap_or(0) / FREE_SPACE_DIVISOR;
-            let bytes_min = SEGMENTS_MIN * self.options.journal.segment_bytes;
             // A sudden loss of space starts a snapshot, but leaves writers the usual room until it ends.
             let gradual = self.live_bytes_max().min(self.live_bytes() / 3 * 4);
-            self.live_bytes_max.set(share.max(bytes_min).max(gradual).min(self.options.live_bytes_max));
+            let bytes_max = share.max(SEGMENTS_MIN * segment_bytes).max(gradual);
+            self.live_bytes_max.set(bytes_max.min(self.options.live_bytes_max));
         }
+        // Spares are used before any new file is made, so they never enlarge the WAL beyond its last peak.
+        let spares_max = if is_busy { SPARES_MIN.max((share / segment_bytes) as usize) } else { SPARES_MIN };
+        let trimmed = self.journal.limit_spares(spares_max).await;
         let spare = self.journal.make_spare().await;
         // Release segments even if creating the spare failed, because that may free the space it needs.
-        self.journal.release(self.first_needed_sequence()).await?;
+        self.journal.release(self.first_needed_sequence()).await.and(trimmed)?;
         match spare {
             Err(Error::DiskFull { .. }) => Ok(()),
             spare => spare,
@@ -271,7 +296,8 @@ impl<D: Disk> Wal<D> {
     /// number, and the next append creates a new segment. Concurrent appends are safe and their records are
     /// retained.
     pub(crate) async fn reclaim_space(&self) -> Result<()> {
-        self.rate.take();
+        self.rates.take();
+        self.is_busy.set(false);
         // If not even an empty file can be created, removing the others makes room for the next attempt.
         let rolled = self.journal.roll_to_empty().await;
         if !matches!(rolled, Ok(()) | Err(Error::DiskFull { .. })) {

@@ -1,7 +1,7 @@
-//! Measures a WAL's write rate, to decide whether preallocating segments is worthwhile.
+//! Measures a WAL's write rate, to decide whether zeroing and recycling segments is worthwhile.
 
-/// The window over which the write rate is measured. Segments are preallocated if more than one segment is
-/// written per window. For 8 MiB segments, that takes 34 one-block records per second.
+/// The window over which the write rate is measured. A WAL is busy if it writes more than one segment
+/// per window. For 8 MiB segments, that takes 34 one-block records per second.
 const WINDOW_NS: u64 = 60 * 1_000_000_000;
 
 /// Bytes written in the current and in the previous window of [`WINDOW_NS`].

@@ -9,7 +9,6 @@ use crate::data::ShardGroupId;
 use crate::disk::sim::{SimDisk, SimOptions, StopMode};
 use crate::disk::{BLOCK_BYTES, uring};
 use crate::error::Error;
-use crate::journal::Compression;
 
 const GROUP: ShardGroupId = ShardGroupId(7);
 
@@ -363,11 +362,9 @@ fn unknown_entry_kind_fails_replay() {
 #[test]
 fn groups_are_replayed_and_released_on_a_real_disk() {
     uring::tests::on_disk(|disk| async move {
-        for compression in [Compression::Never, Compression::Adaptive] {
-            let mut options = options();
-            options.journal.compression = compression;
+        for is_zeroed in [true, false] {
             for session in 0..2u64 {
-                let mut replay = WalReplay::open(disk.clone(), 5, options).await.unwrap();
+                let mut replay = WalReplay::open(disk.clone(), 5, options()).await.unwrap();
                 let mut needed = 0;
                 while let Some(group) = replay.next().await.unwrap() {
                     needed += group.entries.len();
@@ -379,6 +376,7 @@ fn groups_are_replayed_and_released_on_a_real_disk() {
                 );
                 let (wal, report) = replay.finish(0).await.unwrap();
                 assert_eq!(report.corruptions, []);
+                wal.journal.set_preallocating(is_zeroed);
                 let batch = vec![session as u8; 7000];
                 for _ in 0..40 {
                     let sequence = wal.append(&[write(1, &batch), write(2, &batch)]).await.unwrap();

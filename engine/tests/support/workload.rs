@@ -2,11 +2,17 @@
 
 use std::cell::RefCell;
 
+use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::store::{DeleteRequest, Store};
+use tidemark_engine::store::{DeleteRequest, Store, StoreOptions};
 use tidemark_model::TimeRange;
 
-use super::{Model, Point, SECOND, apply_to_model, normalized, run_until_idle, shards, write};
+use super::{Model, Point, SECOND, apply_to_model, normalized, options, run_until_idle, shards, write};
+
+/// Returns options with which the workload fills and recycles several WAL segments.
+pub fn recycling_options() -> StoreOptions {
+    StoreOptions { wal_segment_bytes: 2 * BLOCK_BYTES as u64, ..options(0, &[0]) }
+}
 
 /// Number of batches that the workload writes.
 const BATCHES: i64 = 14;

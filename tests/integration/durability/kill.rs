@@ -4,11 +4,13 @@
 //! `TIDEMARK_KILL_CYCLES` sets the number of kills (default 20). `TIDEMARK_KILL_SEED` reproduces a run's load
 //! and kill times, as far as scheduling allows. `TIDEMARK_KILL_DELAY_MS` delays each kill, for slow machines.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
-use crate::support::{Load, Node};
+use crate::support::{Load, Node, wait_until};
 
 /// Returns a configuration with a small cache and short cold durations, so that kills interrupt snapshots and
 /// compactions. Callers vary `cores` so that recovery finds WALs of cores that no longer exist.
@@ -55,4 +57,54 @@ fn acknowledged_writes_survive_sigkill() {
     }
     acknowledged += load.acknowledged();
     assert!(acknowledged as u64 > cycles, "too little load: {acknowledged} batches in {cycles} cycles");
+}
+
+/// Returns a line for each of 200 series with long keys. The request compresses to about 60 KB.
+fn scrape(time: u64) -> String {
+    let (mut random, path) = (Random::new(time), "/kubepods".repeat(50));
+    let mut text = || String::from_iter((0..16).map(|_| format!("{:016x}", random.next())));
+    (0..200).map(|id| format!("m,id={id},path={path} v={time}i,s=\"{}\" {time}\n", text())).collect()
+}
+
+#[test]
+fn compressed_batches_in_recycled_wal_segments_survive_sigkill() {
+    let mut random = Random::new(seed("TIDEMARK_KILL_SEED"));
+    let mut node = Node::start("[engine]\ncores = 1\n[data]\ncache-snapshot-memory-size = \"2m\"");
+    node.client().query("", "CREATE DATABASE db");
+    let time = AtomicU64::new(0);
+    for _ in 0..env_number("TIDEMARK_KILL_CYCLES", 20).div_ceil(10).min(8) {
+        let client = node.client();
+        let send = || client.try_request("POST", "/write?db=db", &[], scrape(time.load(Relaxed)).as_bytes());
+        let has_spare = || {
+            let metrics = client.request("GET", "/metrics", &[], b"").body;
+            metrics.lines().any(|line| line.starts_with("tidemark_wal_spares") && !line.ends_with(" 0"))
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while let Some(reply) = send() {
+                    time.fetch_add(u64::from(reply.status == 204), Relaxed);
+                }
+            });
+            let killed = KillOnDrop(&mut node);
+            wait_until("a segment is recycled", has_spare);
+            wait_until("that segment is written", || !has_spare());
+            std::thread::sleep(Duration::from_millis(random.below(100)));
+            drop(killed);
+        });
+        node.restart();
+        let time = time.load(Relaxed);
+        let expected = format!(",{},{}]", 200 * time, 100 * time * (time - 1));
+        let result =
+            node.client().query("db", &format!("SELECT count(s), sum(v) FROM m WHERE time < {time}"));
+        assert!(result.contains(&expected), "{result} lacks {expected}");
+    }
+}
+
+/// Ends the load even if the test fails.
+struct KillOnDrop<'a>(&'a mut Node);
+
+impl Drop for KillOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.kill();
+    }
 }

@@ -3,7 +3,7 @@
 use super::Journal;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::journal::segment::{Segment, quarantine, spare_name};
+use crate::journal::segment::{Segment, Spare, quarantine, spare_name};
 
 impl<D: Disk> Journal<D> {
     /// Releases the segments whose records all have sequence numbers less than `below`, oldest first. If a
@@ -14,8 +14,9 @@ impl<D: Disk> Journal<D> {
         while let Some(segment) = self.releasable(below) {
             self.check_writable()?;
             let is_recycled = segment.is_recyclable
+                && self.options.recycles(segment.file_bytes)
                 && !segment.is_corrupt
-                && self.state.borrow().spares.len() < self.options.spare_segments_max;
+                && self.spare_count() < self.state.borrow().spares_max;
             let release_result = match is_recycled {
                 true => self.recycle(&segment).await,
                 false => self.remove(&segment).await,
@@ -25,7 +26,7 @@ impl<D: Disk> Journal<D> {
             state.sealed.pop_front();
             state.live_bytes -= segment.used_bytes;
             if is_recycled {
-                state.spares.push(segment.id.epoch);
+                state.spares.push(Spare { epoch: segment.id.epoch, file_bytes: segment.file_bytes });
             }
         }
         Ok(())
@@ -63,23 +64,33 @@ impl<D: Disk> Journal<D> {
         self.check_free_space(self.options.segment_bytes).await?;
         let epoch = self.allocate_epoch();
         self.create_zeroed("spare.tmp", &self.path(&spare_name(epoch)), self.options.segment_bytes).await?;
-        self.state.borrow_mut().spares.push(epoch);
+        self.state.borrow_mut().spares.push(Spare { epoch, file_bytes: self.options.segment_bytes });
         Ok(())
+    }
+
+    /// Sets how many released segments are kept for reuse, and removes the spares beyond that.
+    pub(crate) async fn limit_spares(&self, count: usize) -> Result<()> {
+        self.state.borrow_mut().spares_max = count;
+        self.remove_spares(count).await
     }
 
     /// Removes the spare segments. Called when the core is idle.
     pub(crate) async fn drop_spares(&self) -> Result<()> {
+        self.remove_spares(0).await
+    }
+
+    async fn remove_spares(&self, kept: usize) -> Result<()> {
         let _guard = self.maintenance_lock.lock().await;
-        let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
-        if spares.is_empty() {
+        if self.spare_count() <= kept {
             return Ok(());
         }
-        while let Some(&epoch) = spares.last() {
-            if let Err(error) = self.disk.remove_file(&self.path(&spare_name(epoch))).await {
-                self.state.borrow_mut().spares.extend(spares);
-                return Err(error);
-            }
-            spares.pop();
+        let take_next = || {
+            let spares = &mut self.state.borrow_mut().spares;
+            (spares.len() > kept).then(|| spares.remove(0))
+        };
+        while let Some(spare) = take_next() {
+            let removed = self.disk.remove_file(&self.path(&spare_name(spare.epoch))).await;
+            removed.inspect_err(|_| self.state.borrow_mut().spares.push(spare))?;
         }
         self.disk.sync_dir(&self.dir).await
     }

@@ -1,7 +1,7 @@
 //! The journal writer: appends and segment rollover. [`snapshot`] replaces all records, and [`maintenance`]
 //! releases old segments.
 //!
-//! Each segment has a unique, increasing *epoch*. A *spare* is a preallocated file that is ready to become
+//! Each segment has a unique, increasing *epoch*. A *spare* is a written file that is ready to become
 //! the next segment. A *snapshot* is a segment that replaces all earlier records. A *marker* is an empty
 //! record which proves that the records before it are durable.
 
@@ -12,9 +12,9 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::record::{EncodedRecord, RecordEncoder, RecordPosition};
-use super::segment::{Segment, SegmentId, spare_name, write_zeros};
-use super::{JournalOptions, Record, Replay, ReplayReport};
+use super::record::{EncodedRecord, RecordPosition};
+use super::segment::{Segment, SegmentId, Spare, spare_name, write_zeros};
+use super::{JournalOptions, Record, Replay, ReplayReport, SPARES_MIN};
 use crate::disk::{BLOCK_BYTES, Claim, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::task::LocalMutex;
@@ -25,7 +25,6 @@ pub struct Journal<D: Disk> {
     dir: String,
     options: JournalOptions,
     state: RefCell<State<D::File>>,
-    encoder: RefCell<RecordEncoder>,
     /// Held while a record or a segment is written.
     write_lock: LocalMutex,
     /// Held while segments are released or spares are created. Appends never wait for it.
@@ -45,8 +44,9 @@ struct State<F> {
     active: Option<ActiveSegment<F>>,
     /// Segments that a snapshot has replaced and that are not yet removed.
     superseded: Vec<Segment>,
-    /// The last epoch of each spare file.
-    spares: Vec<u64>,
+    spares: Vec<Spare>,
+    /// Released segments beyond this many spares are removed.
+    spares_max: usize,
     next_sequence: u64,
     next_epoch: u64,
     /// Total size of the records in unreleased segments.
@@ -73,11 +73,20 @@ struct ActiveSegment<F> {
     is_abandoned: bool,
 }
 
+/// Where the file of a new segment comes from.
+#[derive(Clone, Copy)]
+enum NewFile {
+    Spare(Spare),
+    Zeroed,
+    /// It grows with each record.
+    Empty,
+}
+
 /// The state that replay passes to the writer.
 pub(super) struct RecoveredState {
     pub segments: Vec<Segment>,
     pub superseded: Vec<Segment>,
-    pub spares: Vec<u64>,
+    pub spares: Vec<Spare>,
     pub next_epoch: u64,
     pub next_sequence: u64,
     pub resume_offset: Option<u64>,
@@ -126,6 +135,7 @@ impl<D: Disk> Journal<D> {
             active,
             superseded: recovered.superseded,
             spares: recovered.spares,
+            spares_max: SPARES_MIN,
             next_sequence: recovered.next_sequence,
             next_epoch: recovered.next_epoch,
             live_bytes,
@@ -138,7 +148,6 @@ impl<D: Disk> Journal<D> {
             dir,
             options,
             state: RefCell::new(state),
-            encoder: RefCell::new(RecordEncoder::new(options.compression)),
             write_lock: LocalMutex::new(),
             maintenance_lock: LocalMutex::new(),
         };
@@ -154,7 +163,7 @@ impl<D: Disk> Journal<D> {
     /// Appends a record, and returns when it is durable. [`Error::DiskFull`] is retryable. If the future is
     /// dropped, the record is stored either completely or not at all.
     pub async fn append_record(&self, record: Record) -> Result<RecordLocation> {
-        let encoded = self.encoder.borrow_mut().encode(record)?;
+        let encoded = EncodedRecord::new(record)?;
         let _guard = self.write_lock.lock().await;
         self.append_encoded(encoded).await
     }
@@ -165,12 +174,12 @@ impl<D: Disk> Journal<D> {
             Err(Error::DiskFull { .. }) => {}
             appended => return appended,
         }
-        let encoded = self.encoder.borrow_mut().encode(Record::with_body(body))?;
+        let encoded = EncodedRecord::new(Record::with_body(body))?;
         let _guard = self.write_lock.lock().await;
         self.check_writable()?;
         // The record gets a segment of its own, so that later records cannot use the claim.
         let _abandon_guard = AbandonSegmentGuard { journal: self };
-        self.start_segment(0, 0, Some(Claim::Delete)).await?;
+        self.start_segment(NewFile::Empty, 0, Some(Claim::Delete)).await?;
         self.write_record(encoded).await
     }
 
@@ -194,7 +203,7 @@ impl<D: Disk> Journal<D> {
         let claim = self.options.is_preallocated.then_some(Claim::Rewrite);
         match self.is_newest_segment_empty() {
             true => Ok(()),
-            false => self.start_segment(0, 0, claim).await,
+            false => self.start_segment(NewFile::Empty, 0, claim).await,
         }
     }
 
@@ -368,29 +377,43 @@ impl<D: Disk> Journal<D> {
     /// Activates a new segment that can hold a record of `length` bytes. Changes nothing if the disk is full.
     async fn next_segment(&self, length: u64) -> Result<()> {
         if !self.options.is_preallocated {
-            return self.start_segment(0, length, None).await;
+            return self.start_segment(NewFile::Empty, length, None).await;
         }
-        // An oversized record gets a segment of its own length, which is not recycled.
-        let required_bytes = length.max(self.options.segment_bytes);
-        let is_preallocated = {
-            let state = self.state.borrow();
-            state.is_preallocating || required_bytes == self.options.segment_bytes && !state.spares.is_empty()
+        let file = {
+            let mut state = self.state.borrow_mut();
+            match state.spares.iter().rposition(|spare| spare.file_bytes >= length) {
+                Some(at) => NewFile::Spare(state.spares.remove(at)),
+                None if state.is_preallocating && length <= self.options.segment_bytes => NewFile::Zeroed,
+                // An oversized record gets a segment of its own, which is not recycled.
+                None => NewFile::Empty,
+            }
         };
-        self.start_segment(if is_preallocated { required_bytes } else { 0 }, required_bytes, None).await
+        self.start_segment(file, length.max(self.options.segment_bytes), None).await
     }
 
-    /// Activates a new segment of `file_bytes` zeros, provided that the disk has space for `required_bytes`.
-    async fn start_segment(&self, file_bytes: u64, required_bytes: u64, claim: Option<Claim>) -> Result<()> {
+    /// Activates a new segment. Unless it is a spare, the disk must have space for `required_bytes`.
+    async fn start_segment(&self, file: NewFile, required_bytes: u64, claim: Option<Claim>) -> Result<()> {
         let id = SegmentId { epoch: self.allocate_epoch(), first_sequence: self.next_sequence() };
-        let is_recyclable = file_bytes == self.options.segment_bytes;
-        let segment =
-            Segment { id, is_snapshot: false, used_bytes: 0, file_bytes, is_corrupt: false, is_recyclable };
+        let file_bytes = match file {
+            NewFile::Spare(spare) => spare.file_bytes,
+            NewFile::Zeroed => self.options.segment_bytes,
+            NewFile::Empty => 0,
+        };
+        let segment = Segment {
+            id,
+            is_snapshot: false,
+            used_bytes: 0,
+            file_bytes,
+            is_corrupt: false,
+            is_recyclable: true,
+        };
         let path = self.path(&segment.name());
         let opened = async {
-            let spare = if is_recyclable { self.state.borrow_mut().spares.pop() } else { None };
-            match spare {
-                Some(epoch) => self.disk.rename(&self.path(&spare_name(epoch)), &path).await?,
-                None => self.create_segment(&path, required_bytes, file_bytes).await?,
+            match file {
+                NewFile::Spare(spare) => {
+                    self.disk.rename(&self.path(&spare_name(spare.epoch)), &path).await?
+                }
+                _ => self.create_segment(&path, required_bytes, file_bytes).await?,
             }
             let disk = if claim.is_some() { &self.disk.with_claim(claim) } else { &self.disk };
             let file = disk.open(&path, OpenMode::WriteDurable).await?;

@@ -13,7 +13,7 @@ impl<D: Disk> Journal<D> {
     pub async fn rewrite(&self, bodies: &[&[u8]]) -> Result<()> {
         let mut encoded = Vec::with_capacity(bodies.len());
         for body in bodies {
-            encoded.push(self.encoder.borrow_mut().encode(Record::with_body(body))?);
+            encoded.push(EncodedRecord::new(Record::with_body(body))?);
         }
         if encoded.is_empty() {
             encoded.push(EncodedRecord::marker());

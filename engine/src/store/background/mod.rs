@@ -152,6 +152,7 @@ impl<D: Disk> Store<D> {
             // The WAL was last written before the restart, so start the idle timer now.
             inner.background.wal_written_at_ns.set(now_ns);
         }
+        inner.wal.get().into_iter().for_each(|wal| wal.expect_append(0, now_ns));
         let Some(wal) = inner.wal.get().filter(|wal| wal.can_reclaim_space()) else { return Ok(false) };
         if now_ns < inner.background.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS) {
             return Ok(false);

@@ -248,7 +248,10 @@ impl<D: Disk> Store<D> {
             _ if entries.is_empty() => Ok(0),
             _ if has_space.is_err() => has_space.map(|()| 0),
             Some(wal) => {
-                wal.expect_append(group.iter().map(|it| it.bytes as u64).sum(), inner.latest_time_ns.get());
+                wal.expect_append(
+                    entries.iter().map(|it| it.encoded_len() as u64).sum(),
+                    inner.latest_time_ns.get(),
+                );
                 inner.commit.is_appending.set(true);
                 let appended = wal.append(&entries).await;
                 inner.commit.is_appending.set(false);
