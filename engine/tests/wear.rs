@@ -72,21 +72,57 @@ fn slow_sender_keeps_the_wal_short() {
     });
 }
 
+/// Writes request number `request`, which has about 60 KB.
+async fn write_large(store: &Store<SimDisk>, request: u64, now: u64) {
+    let mut points: Vec<Point> = (0..4).flat_map(|step| points(200, 4 * request + step)).collect();
+    points.iter_mut().for_each(|point| point.fields.push((2, 39)));
+    write(store, &points, SECOND, now).await.expect("write failed");
+}
+
 #[test]
-fn bulk_load_preallocates_wal_segments_and_compacts_quickly() {
-    let store = open_with_defaults(&SimDisk::new(1));
+fn bulk_load_zeroes_no_wal_segment_and_compacts_quickly() {
+    let disk = SimDisk::new(1);
+    let store = open_with_defaults(&disk);
     run(&store, async {
-        let mut had_spare = false;
         for request in 0..400 {
-            let mut points: Vec<Point> = (0..4).flat_map(|step| points(200, 4 * request + step)).collect();
-            points.iter_mut().for_each(|point| point.fields.push((2, 39)));
-            write(&store, &points, SECOND, SECOND).await.expect("write failed");
-            had_spare |= store.stats().wal_spares_now > 0;
+            write_large(&store, request, SECOND).await;
         }
-        assert!(had_spare, "{:?}", store.stats());
+        assert!(disk.written_bytes() < store.stats().wal_bytes / 8 * 9, "{:?}", store.stats());
         run_background_until(&store, SECOND, 12 * SECOND).await;
         let stats = store.stats();
         assert_eq!((stats.cache_rows_now, stats.wal_bytes_now, stats.tsm_files_now), (0, 0, 2));
+    });
+}
+
+#[test]
+fn many_small_writes_get_zeroed_wal_segments() {
+    let store = open_with_defaults(&SimDisk::new(1));
+    run(&store, async {
+        let mut had_spare = false;
+        for request in 0..6000 {
+            write(&store, &points(1, request), SECOND, SECOND).await.expect("write failed");
+            had_spare |= store.stats().wal_spares_now > 0;
+        }
+        assert!(had_spare, "{:?}", store.stats());
+    });
+}
+
+#[test]
+fn regular_pause_causes_no_snapshot_until_the_writes_end() {
+    let store = open_with_defaults(&SimDisk::new(1));
+    run(&store, async {
+        let mut learned = 0;
+        for poll in 1..=8 {
+            let now = poll * 15 * SECOND;
+            for request in 0..50 {
+                write_large(&store, 50 * poll + request, now).await;
+            }
+            run_background_until(&store, now, now + 15 * SECOND).await;
+            learned = if poll == 2 { store.stats().snapshots } else { learned };
+        }
+        assert!(learned > 0 && store.stats().snapshots == learned, "{learned}, then {:?}", store.stats());
+        run_background_until(&store, 135 * SECOND, 180 * SECOND).await;
+        assert_eq!((store.stats().cache_rows_now, store.stats().tsm_files_now), (0, 2));
     });
 }
 

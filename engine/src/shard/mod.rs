@@ -19,6 +19,7 @@ mod cache_view;
 mod directory;
 mod measurement_tally;
 mod memory;
+mod pauses;
 mod range_writes;
 mod reorder_buffer;
 mod replica;
@@ -30,6 +31,7 @@ use std::rc::Rc;
 
 use self::directory::remove_leftovers;
 use self::memory::ShardMemory;
+use self::pauses::Pauses;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
 use self::unsaved_deletes::UnsavedDeletes;
@@ -52,6 +54,7 @@ pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
 pub(crate) use self::measurement_tally::MeasurementTally;
 pub use self::memory::{FILE_BYTES_MAX, SHARD_BYTES_MAX};
+pub(crate) use self::pauses::PAUSE_NS_MIN;
 pub use self::range_writes::DIGEST_RANGES;
 pub(crate) use self::range_writes::RangeWrites;
 pub(crate) use self::replica::ChangeLog;
@@ -91,6 +94,7 @@ pub(crate) struct Shard<D: Disk> {
     /// The time of the last write. Zero until the first write or until the background task starts the idle
     /// timer.
     pub(crate) written_at_ns: Cell<u64>,
+    pub(crate) pauses: Cell<Pauses>,
     /// Bytes of rows that were snapshotted to free memory or WAL space since the last snapshot due to
     /// idleness.
     pub(crate) spilled_bytes: Cell<u64>,
@@ -241,6 +245,7 @@ impl<D: Disk> Shard<D> {
             late_history: Cell::new(0),
             late_window: Cell::new(None),
             written_at_ns: Cell::new(0),
+            pauses: Cell::default(),
             spilled_bytes: Cell::new(0),
             range_writes: RefCell::default(),
             needs_planning: Cell::new(true),
@@ -497,6 +502,13 @@ impl<D: Disk> Shard<D> {
     /// count as new when they are written again.
     pub(crate) fn reset_seen(&self) {
         self.cache.borrow().index.borrow_mut().clear_seen();
+    }
+
+    pub(crate) fn record_write_time(&self, now_ns: u64) {
+        let previous_ns = self.written_at_ns.replace(now_ns);
+        if previous_ns > 0 {
+            self.pauses.update(|pauses| pauses.after_write(previous_ns, now_ns));
+        }
     }
 
     /// Adds a written batch to the write statistics.

@@ -2,7 +2,8 @@
 //!
 //! Both operations write tens of kilobytes regardless of the row count, which is too costly to do after every
 //! request from a slow client. They therefore normally wait for the configured durations. They run within
-//! seconds only if their fixed cost is small relative to the data, such as after a bulk load. See
+//! seconds only if their fixed cost is small relative to the data, such as after a bulk load. If the
+//! shard is written at regular intervals, they first wait for several of those. See
 //! docs/internals/decisions/013-disk-writes-follow-the-data.md.
 
 use std::rc::Rc;
@@ -10,12 +11,12 @@ use std::rc::Rc;
 use crate::compact::plan::{LEVEL_FULL, ShardSummary};
 use crate::data::ShardId;
 use crate::disk::Disk;
-use crate::shard::{FileSet, Shard};
+use crate::shard::{FileSet, PAUSE_NS_MIN, Shard};
 use crate::store::Store;
 
 /// How long a shard must be idle before an *early* snapshot or full compaction, meaning one that does not
 /// wait for the configured duration.
-const EARLY_SNAPSHOT_NS: u64 = 5 * 1_000_000_000;
+const EARLY_SNAPSHOT_NS: u64 = PAUSE_NS_MIN;
 const EARLY_COMPACTION_NS: u64 = 10 * 1_000_000_000;
 /// After this long without writes, a shard is fully compacted even if little of its data needs it.
 const OVERDUE_NS: u64 = 4 * 3600 * 1_000_000_000;
@@ -51,12 +52,13 @@ impl<D: Disk> Store<D> {
     pub(super) fn shard_summary(&self, shard: &Shard<D>, file_set: &FileSet<D>, now_ns: u64) -> ShardSummary {
         let uncompacted = file_set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
         let uncompacted_bytes: u64 = uncompacted.map(|file| file.bytes).sum();
-        // A shard with nothing to compact also uses the short wait, so that the planner stops checking it
-        // sooner.
-        let is_early = uncompacted_bytes == 0
-            || uncompacted_bytes >= EARLY_COMPACTION_BYTES
-            || file_set.tombstones.iter().any(|tombstone| !tombstone.files.is_empty());
-        let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
+        let wait_ns = match uncompacted_bytes {
+            // Deleted rows should free their space soon, whatever the rhythm of the writes.
+            _ if file_set.tombstones.iter().any(|it| !it.files.is_empty()) => self.earliest_compaction_ns(),
+            // With nothing to compact, the short wait only lets the planner stop checking the shard sooner.
+            0 | EARLY_COMPACTION_BYTES.. => self.early_compaction_ns(shard),
+            _ => self.0.options.full_cold_ns,
+        };
         let idle_ns = now_ns.saturating_sub(shard.written_at_ns.get());
         ShardSummary {
             is_cold: idle_ns >= wait_ns && !shard.has_unsaved_writes(),
@@ -75,7 +77,12 @@ impl<D: Disk> Store<D> {
                     self.snapshot_due(shard, pinning_shard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)),
                 );
             }
-            let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
+            let waits = [
+                self.earliest_compaction_ns(),
+                self.early_compaction_ns(shard),
+                self.0.options.full_cold_ns,
+                OVERDUE_NS,
+            ];
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
             let times = times.into_iter().filter(|time| shard.needs_planning() && *time > now_ns);
             times.chain(self.unsaved_deletes_due(shard)).min()
@@ -88,18 +95,26 @@ impl<D: Disk> Store<D> {
         if let Some(due_ns) = self.unsaved_deletes_due(shard) {
             return due_ns;
         }
-        let is_early = shard.charged_size.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
-            || pinning_shard == Some(shard.id);
         let configured_ns = self.0.options.cache_cold_ns;
-        let mut wait_ns = if is_early { configured_ns.min(EARLY_SNAPSHOT_NS) } else { configured_ns };
+        let is_large = shard.charged_size.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES;
+        let mut wait_ns = configured_ns.min(match (is_large, pinning_shard == Some(shard.id)) {
+            (true, _) => EARLY_SNAPSHOT_NS.max(shard.pauses.get().patience_ns()),
+            // This snapshot is cheap, and meant for a client that pauses.
+            (false, true) => EARLY_SNAPSHOT_NS,
+            (false, false) => u64::MAX,
+        });
         if self.should_compact_cache(shard) {
-            wait_ns = wait_ns.max(self.early_compaction_ns());
+            wait_ns = wait_ns.max(self.earliest_compaction_ns());
         }
         shard.written_at_ns.get().saturating_add(wait_ns)
     }
 
-    fn early_compaction_ns(&self) -> u64 {
+    fn earliest_compaction_ns(&self) -> u64 {
         self.0.options.full_cold_ns.min(EARLY_COMPACTION_NS)
+    }
+
+    fn early_compaction_ns(&self, shard: &Shard<D>) -> u64 {
+        self.0.options.full_cold_ns.min(EARLY_COMPACTION_NS.max(shard.pauses.get().patience_ns()))
     }
 
     /// Returns the shard with the oldest unflushed WAL entry, if the WAL is larger than

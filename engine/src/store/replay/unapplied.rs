@@ -160,7 +160,7 @@ impl<D: Disk> Store<D> {
         if has_schema_changed {
             self.record_schema_change();
         }
-        shard.written_at_ns.set(inner.latest_time_ns.get());
+        shard.record_write_time(inner.latest_time_ns.get());
         self.charge(&shard);
         shard.record_write(inserted);
         let mut stats = inner.stats.borrow_mut();
