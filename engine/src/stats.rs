@@ -121,6 +121,8 @@ pub struct Stats {
     /// Rejected reservations.
     pub write_pool_rejections: u64,
     pub index_pool_used_now: u64,
+    /// What the indexes have borrowed from the write pool.
+    pub index_borrowed_now: u64,
     pub index_pool_max_now: u64,
     pub index_pool_rejections: u64,
     /// The server sets these three, because the query pool belongs to the node.

@@ -364,3 +364,36 @@ fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
         store.write(shard_writes(&points(round), SECOND), SECOND).await.expect("write failed after waiting");
     });
 }
+
+#[test]
+fn index_borrows_idle_memory_and_returns_it_to_a_write_that_needs_it() {
+    let mut store_options = options(0, &[0]);
+    (store_options.pools.write_bytes, store_options.pools.index_bytes) = (4 << 20, 256 << 10);
+    store_options.cache_snapshot_bytes = u64::MAX;
+    let store = block_on(open(&SimDisk::new(1), store_options)).expect("open failed");
+    run(&store, async {
+        for measurement in 0..40 {
+            let point = |tag| Point { measurement, tag, time: 0, fields: vec![(1, 1)] };
+            write(&store, &Vec::from_iter((0..200).map(point)), SECOND, SECOND).await.expect("write failed");
+            run_until_idle(&store, SECOND).await.expect("background work failed");
+        }
+        let stats = store.stats();
+        assert!(stats.index_bytes_now > 256 << 10 && stats.index_borrowed_now > 0, "{stats:?}");
+        assert_eq!(stats.snapshots, 0);
+        // The write fits into the pool only without the loan.
+        let point =
+            |time: u64| Point { measurement: 0, tag: 0, time: 1000 + time as i64, fields: vec![(1, 1)] };
+        let row_bytes =
+            32 + shard_writes(&Vec::from_iter((0..1000).map(point)), SECOND)[0].batch.plain_len() / 1000;
+        let rows = ((4 << 20) - stats.index_borrowed_now) / row_bytes as u64;
+        let large = Vec::from_iter((0..rows).map(point));
+        assert!(write(&store, &large, SECOND, SECOND).await.is_err());
+        let writes = shard_writes(&large, SECOND);
+        let mut waiting = pin!(store.wait_for_capacity(&writes));
+        assert!(poll_once(&mut waiting).await.is_none());
+        run_until_idle(&store, SECOND).await.expect("background work failed");
+        waiting.await;
+        assert_eq!(store.stats().index_borrowed_now, 0);
+        write(&store, &large, SECOND, SECOND).await.expect("write failed after waiting");
+    });
+}

@@ -113,6 +113,8 @@ fn replay_snapshots_when_the_index_pool_is_full() {
     let (before, model) = filled(&disk, 4);
     let mut smaller = limited_to(4);
     smaller.pools.index_bytes = before.stats().index_bytes_now / 2;
+    // There is nothing to borrow.
+    smaller.pools.write_bytes = smaller.pools.index_bytes;
     let store = block_on(open(&disk.crash(), smaller)).expect("open failed");
     assert_eq!(normalized(run(&store, read_all(&store)).expect("read failed")), normalized(model));
     assert!(store.stats().index_bytes_now < store.pools().index.limit());

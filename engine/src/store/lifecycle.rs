@@ -27,7 +27,8 @@ impl<D: Disk> Store<D> {
         let work_list = WorkList::new();
         let shards =
             options.shards.iter().map(|it| (it.shard, work_list.register(Shard::new(*it)))).collect();
-        let [cached_rows, cached_index] = [&pools.write, &pools.index].map(|pool| pool.empty().into());
+        let [cached_rows, cached_index, index_loan] =
+            [&pools.write, &pools.index, &pools.write].map(|pool| pool.empty().into());
         let fields = Rc::new(RefCell::new(FieldTypes::new(&pools.index)));
         let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
@@ -61,6 +62,7 @@ impl<D: Disk> Store<D> {
             cache_size: Cell::default(),
             cached_rows,
             cached_index,
+            index_loan,
             yield_budget: YieldBudget::new(),
             read_only_error: OnceCell::new(),
             became_read_only: Signal::new(),

@@ -27,6 +27,7 @@ mod import;
 mod import_position;
 mod lifecycle;
 mod live_fields;
+mod memory;
 mod options;
 mod read_only;
 mod redelivery;

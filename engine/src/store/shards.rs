@@ -1,4 +1,4 @@
-//! Gives access to the store's shards and charges their caches to the memory pools.
+//! Gives access to the store's shards, and sets the format of their new files.
 
 use std::rc::Rc;
 
@@ -6,8 +6,7 @@ use super::Store;
 use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::pool::Pools;
-use crate::shard::{CacheSize, Shard, ShardReadView};
+use crate::shard::{Shard, ShardReadView};
 
 impl<D: Disk> Store<D> {
     /// Returns the shard, creating it on first use.
@@ -45,42 +44,12 @@ impl<D: Disk> Store<D> {
         Ok(views)
     }
 
-    /// Returns the core's memory pools.
-    pub fn pools(&self) -> &Pools {
-        &self.0.pools
+    /// Sets the format of new files. Every node that may receive them must be able to read it.
+    pub fn set_file_format(&self, format: Format) {
+        self.0.file_format.set(format);
     }
 
-    /// Returns whether writes must wait for a snapshot. Field types do not count, because it frees none.
-    pub(super) fn is_index_full(&self) -> bool {
-        self.0.cache_size.get().index_bytes >= self.0.pools.index.limit()
-    }
-
-    /// Returns whether the index pool calls for a snapshot. Active series may always use half of the pool.
-    pub(super) fn is_index_nearly_full(&self) -> bool {
-        let pool = &self.0.pools.index;
-        pool.used() >= pool.limit() / 4 * 3 && self.0.cache_size.get().index_bytes >= pool.limit() / 2
-    }
-
-    /// Updates the pool accounting to match the shard's current cache size.
-    pub(super) fn charge(&self, shard: &Shard<D>) {
-        self.set_charged_size(shard, shard.cache_size());
-    }
-
-    pub(super) fn uncharge(&self, shard: &Shard<D>) {
-        self.set_charged_size(shard, CacheSize::default());
-    }
-
-    fn set_charged_size(&self, shard: &Shard<D>, current: CacheSize) {
-        let previous = shard.charged_size.replace(current);
-        let inner = &*self.0;
-        let total = inner.cache_size.get();
-        inner.cache_size.set(CacheSize {
-            rows: total.rows + current.rows - previous.rows,
-            series: total.series + current.series - previous.series,
-            row_bytes: total.row_bytes + current.row_bytes - previous.row_bytes,
-            index_bytes: total.index_bytes + current.index_bytes - previous.index_bytes,
-        });
-        inner.cached_rows.borrow_mut().set(inner.cache_size.get().row_bytes);
-        inner.cached_index.borrow_mut().set(inner.cache_size.get().index_bytes);
+    pub(super) fn hot_encodings(&self) -> Encodings {
+        Encodings::hot(self.0.file_format.get())
     }
 }

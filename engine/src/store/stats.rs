@@ -28,6 +28,7 @@ impl<D: Disk> Store<D> {
         stats.write_pool_max_now = pools.write.limit();
         stats.write_pool_rejections = pools.write.rejections();
         stats.index_pool_used_now = pools.index.used();
+        stats.index_borrowed_now = inner.index_loan.borrow().bytes();
         stats.index_pool_max_now = pools.index.limit();
         stats.index_pool_rejections = pools.index.rejections();
         stats.compaction_pool_used_now = pools.compaction.used();

@@ -105,7 +105,7 @@ const OLD_NAMES: [(&str, &str); 12] = [
 
 /// The storage engine's metrics, as name, help text and accessor. The suffix `_now` marks a gauge; see
 /// [`exported_name`].
-const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 63] = [
+const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 64] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
     ("store_points", "points written", |store| store.points_written),
@@ -147,6 +147,9 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 63] = [
     ("write_pool_refused", "allocations rejected by the write pool", |store| store.write_pool_rejections),
     ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
     ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
+    ("index_borrowed_bytes_now", "bytes that series indexes have borrowed from the write pool", |store| {
+        store.index_borrowed_now
+    }),
     ("index_pool_refused", "writes rejected by a full index pool", |store| store.index_pool_rejections),
     ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
     ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),

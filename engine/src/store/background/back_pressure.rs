@@ -70,7 +70,8 @@ mod tests {
         }
         let write = ShardWrite { shard: ShardId(1), group, batch: builder.finish(1, 1) };
         let (disk, mut options) = (SimDisk::new(1), StoreOptions::new(0, 64 << 20));
-        options.pools.index_bytes = 64 << 10;
+        // The write pool has too little to lend.
+        (options.pools.index_bytes, options.pools.write_bytes) = (64 << 10, 512 << 10);
         let (store, _) = block_on(Store::open(disk.clone(), options)).expect("failed to open the store");
         block_on(or(store.commit_loop(), async {
             for unknown in store.unknown_fields(group, &write.batch) {

@@ -184,7 +184,7 @@ impl<D: Disk> Store<D> {
         let is_sparse = cached.rows < SPARSE_ROWS * cached.series;
         let threshold =
             inner.options.cache_snapshot_bytes.saturating_mul(if is_sparse { SPARSE_FACTOR } else { 1 });
-        threshold.min(inner.pools.write.limit() / 2).max(1)
+        threshold.min(self.row_capacity() / 2).max(1)
     }
 
     /// Returns whether a snapshot is needed regardless of the number of cached rows, because writes are

@@ -147,6 +147,9 @@ impl<D: Disk> Store<D> {
         let (pool, needed) = (&inner.pools.write, pool_bytes(writes, &inner.pools.write));
         loop {
             let seen = inner.commit.capacity_freed.count();
+            if needed > self.row_capacity() && needed <= pool.limit() {
+                self.recall_index_loan();
+            }
             let lacks_memory = self.is_index_full() || pool.free() < needed && needed <= pool.limit();
             let awaits_wal = self.is_wal_full() && !inner.space.is_full.get();
             if !(lacks_memory || awaits_wal) || self.read_only_error().is_some() {

@@ -254,7 +254,7 @@ impl<D: Disk> Store<D> {
         // The rows were in memory before the restart. If they do not fit on the disk, they must stay there,
         // because only a running server can delete data.
         let row_bytes = || inner.cache_size.get().row_bytes;
-        let exceeds_pools = || row_bytes() > inner.pools.write.limit() / 2 || self.is_index_full();
+        let exceeds_pools = || row_bytes() > self.row_capacity() / 2 || self.is_index_full();
         while row_bytes() > CACHE_GENERATION_BYTES_MAX / 2
             || exceeds_pools() && !inner.replay.is_disk_full.get()
         {

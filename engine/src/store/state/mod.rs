@@ -83,9 +83,13 @@ pub(super) struct Inner<D: Disk> {
     pub exports: RefCell<Vec<Export<D>>>,
     /// Total size of all shard caches.
     pub cache_size: Cell<CacheSize>,
-    /// The two parts of `cache_size`, in the write pool and the index pool.
+    /// The parts of `cache_size`: the rows in the write pool, and the indexes in the index pool, except for
+    /// what they have borrowed from the write pool.
     pub cached_rows: RefCell<Reservation>,
     pub cached_index: RefCell<Reservation>,
+    pub index_loan: RefCell<Reservation>,
+    /// The format of new files.
+    pub file_format: Cell<Format>,
     pub yield_budget: YieldBudget,
     /// The error that made the store read-only.
     pub read_only_error: OnceCell<Error>,
