@@ -8,9 +8,7 @@ use std::hint::black_box;
 
 use bitpacking::{BitPacker, BitPacker4x};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use tidemark_engine::codec::{
-    CompressionTier, FloatHint, Values, bitpack, decode_column, encode_column, timestamp,
-};
+use tidemark_engine::codec::{Encodings, Format, Values, bitpack, decode_column, encode_column, timestamp};
 use tidemark_engine::data::{ColumnData, kernel};
 use tidemark_model::FieldType;
 use tsz::stream::{BufferedReader, BufferedWriter};
@@ -103,9 +101,9 @@ fn times() -> Vec<(&'static str, Vec<i64>)> {
     ]
 }
 
-fn tidemark_encode(values: Values<'_>, tier: CompressionTier) -> Vec<u8> {
+fn tidemark_encode(values: Values<'_>, encodings: Encodings) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode_column(values, tier, &mut FloatHint::default(), &mut bytes);
+    encode_column(values, encodings, &mut bytes);
     bytes
 }
 
@@ -205,8 +203,8 @@ fn bench_aggregate(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: Fi
 fn bench(criterion: &mut Criterion) {
     let config = pco::ChunkConfig::default().with_compression_level(PCO_LEVEL);
     for (case, values) in integers().into_iter().map(|(name, values)| (format!("integer_{name}"), values)) {
-        for (codec, tier) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
-            let encode = || tidemark_encode(Values::Integer(&values), tier);
+        for (codec, encodings) in [("hot", Encodings::HOT), ("cold", Encodings::COLD)] {
+            let encode = || tidemark_encode(Values::Integer(&values), encodings);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
             });
@@ -214,7 +212,7 @@ fn bench(criterion: &mut Criterion) {
         bench_aggregate(
             criterion,
             &case,
-            &tidemark_encode(Values::Integer(&values), CompressionTier::Hot),
+            &tidemark_encode(Values::Integer(&values), Encodings::HOT),
             FieldType::Integer,
         );
         bench_codec(
@@ -232,8 +230,8 @@ fn bench(criterion: &mut Criterion) {
         });
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
-        for (codec, tier) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
-            let encode = || tidemark_encode(Values::Float(&values), tier);
+        for (codec, encodings) in [("hot", Encodings::HOT), ("cold", Encodings::COLD)] {
+            let encode = || tidemark_encode(Values::Float(&values), encodings);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
             });
@@ -241,7 +239,7 @@ fn bench(criterion: &mut Criterion) {
         bench_aggregate(
             criterion,
             &case,
-            &tidemark_encode(Values::Float(&values), CompressionTier::Hot),
+            &tidemark_encode(Values::Float(&values), Encodings::HOT),
             FieldType::Float,
         );
         bench_codec(
@@ -262,7 +260,7 @@ fn bench(criterion: &mut Criterion) {
         let (first, last) = (values[0], values[COUNT - 1]);
         let encode = || {
             let mut bytes = Vec::new();
-            timestamp::encode(&values, &mut bytes);
+            timestamp::encode(&values, Format::Extended, &mut bytes);
             bytes
         };
         bench_codec(criterion, &case, "hot", encode, |bytes| {

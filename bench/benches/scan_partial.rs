@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_lite::future::block_on;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::data::{Column, ColumnData, Version, Window, kernel};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
@@ -31,7 +31,7 @@ fn field_name(at: usize) -> Vec<u8> {
 async fn write_tsm_file(disk: &SimDisk) -> TsmReader<SimDisk> {
     disk.create_dir_all("data").await.expect("failed to create the data directory");
     let mut writer =
-        TsmWriter::create(disk, PATH, CompressionTier::Hot).await.expect("failed to create the TSM file");
+        TsmWriter::create(disk, PATH, Encodings::HOT).await.expect("failed to create the TSM file");
     let mut keys: Vec<Vec<u8>> = (0..HOSTS)
         .map(|host| SeriesKey::build(b"cpu", &[(b"host", format!("host_{host}").as_bytes())]).0)
         .collect();

@@ -6,7 +6,7 @@
 use std::hint::black_box;
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::{CompressionTier, FloatHint, Values, boolean, float, integer, timestamp};
+use tidemark_engine::codec::{Encodings, Format, Values, boolean, float, integer, timestamp};
 use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
@@ -63,8 +63,8 @@ impl Random {
 fn main() {
     bench_codecs();
     for (hosts, rows, fields) in [(100, 8640, 10), (4000, 300, 10), (200_000, 5, 1), (1000, 60, 10)] {
-        for tier in [CompressionTier::Hot, CompressionTier::Cold] {
-            bench_file(hosts, rows, fields, tier);
+        for encodings in [Encodings::HOT, Encodings::COLD] {
+            bench_file(hosts, rows, fields, encodings);
         }
     }
 }
@@ -110,12 +110,12 @@ fn bench_codecs() {
     ];
     for (name, values) in &integers {
         let mut out = Vec::new();
-        integer::encode(values, &mut out);
+        integer::encode(values, Format::Extended, &mut out);
         println!("integer {name}: encoding {} {:.3} B/value", out[0], out.len() as f64 / N as f64);
         let mut buffer = Vec::new();
         measure("encode", N, || {
             buffer.clear();
-            integer::encode(black_box(values), &mut buffer);
+            integer::encode(black_box(values), Format::Extended, &mut buffer);
         });
         let mut decoded = Vec::new();
         measure("decode", N, || {
@@ -129,14 +129,13 @@ fn bench_codecs() {
         ("uniform", (0..N).map(|_| random.uniform()).collect()),
     ];
     for (name, values) in &floats {
-        let mut hint = FloatHint::default();
         let mut out = Vec::new();
-        float::encode(values, &mut hint, &mut out);
+        float::encode(values, Format::Extended, &mut out);
         println!("float {name}: encoding {} {:.3} B/value", out[0], out.len() as f64 / N as f64);
         let mut buffer = Vec::new();
         measure("encode", N, || {
             buffer.clear();
-            float::encode(black_box(values), &mut hint, &mut buffer);
+            float::encode(black_box(values), Format::Extended, &mut buffer);
         });
         let mut decoded = Vec::new();
         measure("decode", N, || {
@@ -158,12 +157,12 @@ fn bench_codecs() {
     ];
     for (name, values) in &times {
         let mut out = Vec::new();
-        timestamp::encode(values, &mut out);
+        timestamp::encode(values, Format::Extended, &mut out);
         println!("timestamp {name}: {:.3} B/value", out.len() as f64 / N as f64);
         let mut buffer = Vec::new();
         measure("encode", N, || {
             buffer.clear();
-            timestamp::encode(black_box(values), &mut buffer);
+            timestamp::encode(black_box(values), Format::Extended, &mut buffer);
         });
         let mut decoded = Vec::new();
         measure("decode", N, || {
@@ -184,7 +183,7 @@ fn bench_codecs() {
     black_box(Values::Boolean(&flags));
 }
 
-fn bench_file(hosts: usize, rows: usize, fields: usize, tier: CompressionTier) {
+fn bench_file(hosts: usize, rows: usize, fields: usize, encodings: Encodings) {
     let mut random = Random(362436069);
     let disk = SimDisk::new(1);
     let mut keys: Vec<(Vec<u8>, usize)> = (0..hosts)
@@ -215,7 +214,8 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, tier: CompressionTier) {
     block_on(async {
         disk.create_dir_all("d").await.expect("failed to create directory");
         let start = CpuInstant::now();
-        let mut writer = TsmWriter::create(&disk, "d/1.tsm", tier).await.expect("failed to create writer");
+        let mut writer =
+            TsmWriter::create(&disk, "d/1.tsm", encodings).await.expect("failed to create writer");
         for (key, host) in &keys {
             writer.begin_series(key).expect("series is out of order");
             let batch: Vec<_> = columns[host % columns.len()]
@@ -251,7 +251,7 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, tier: CompressionTier) {
         let read_time = start.elapsed();
         assert_eq!(values as u64, meta.values);
         println!(
-            "{hosts} series x {rows} rows x {fields} ints, {tier:?}: {} B = {:.3} B/value, \
+            "{hosts} series x {rows} rows x {fields} ints, {encodings:?}: {} B = {:.3} B/value, \
              {:.1} B/series; write {:.1} ns/value, read {:.1} ns/value; open {open_time:?}; {} pages, \
              resident {} B, writer {} B",
             meta.bytes,

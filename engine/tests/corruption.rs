@@ -3,7 +3,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
@@ -37,9 +37,9 @@ fn check(disk: &SimDisk, expected: &Contents, context: &str) -> bool {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     // Cold files differ only in their column encoding, so a sample of their bytes is enough.
-    for (tier, byte_stride) in [(CompressionTier::Hot, 1), (CompressionTier::Cold, 7)] {
+    for (encodings, byte_stride) in [(Encodings::HOT, 1), (Encodings::COLD, 7)] {
         let disk = disk();
-        write(&disk, tier);
+        write(&disk, encodings);
         let (expected, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
         let mut harmless = 0;
         for at in (0..length).step_by(byte_stride) {
@@ -56,7 +56,7 @@ fn bit_flips_are_detected_or_harmless() {
 #[test]
 fn truncation_is_detected() {
     let disk = disk();
-    write(&disk, CompressionTier::Hot);
+    write(&disk, Encodings::HOT);
     let (expected, bytes) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk));
     for length in (0..bytes.len()).step_by(3) {
         disk.put_file(PATH, bytes[..length].to_vec());
@@ -81,7 +81,7 @@ async fn scrub_counts(reader: TsmReader<SimDisk>) -> (usize, usize) {
 #[test]
 fn scrub_detects_corruption_and_continues() {
     let disk = disk();
-    write(&disk, CompressionTier::Hot);
+    write(&disk, Encodings::HOT);
     let length = file_bytes(&disk).len();
     let mut detected = 0;
     for at in (0..length - 4096).step_by(97) {

@@ -1,18 +1,24 @@
-//! Exports shards for a backup from a store that cannot write.
+//! Exports shards for a backup from a store that cannot write, and for the tool of an earlier release.
 
 use proptest::prelude::*;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::data::ShardRef;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::{Error, Result};
 
+use crate::file_format::formats;
 use crate::overwrites::event;
 use crate::repair::{NOW, Replica, model_of, write};
 use crate::support::{Model, run, shards};
 
 fn export(source: &Replica, shard: ShardRef) -> Manifest {
-    let bytes = run(&source.store, source.store.export_files(shard, NOW)).expect("export failed");
+    export_in(Format::Extended, source, shard)
+}
+
+fn export_in(format: Format, source: &Replica, shard: ShardRef) -> Manifest {
+    let bytes = run(&source.store, source.store.export_files(shard, format, NOW)).expect("export failed");
     Manifest::from_bytes(&bytes).expect("malformed manifest")
 }
 
@@ -22,16 +28,21 @@ fn read(source: &Replica, shard: ShardRef, file: &FileEntry) -> Result<Vec<u8>> 
 
 /// Returns the rows in an export of every shard.
 fn exported_contents(source: &Replica) -> Model {
+    Replica::open_without_reading(exported(source, Format::Extended)).contents()
+}
+
+fn exported(source: &Replica, format: Format) -> SimDisk {
     let disk = SimDisk::new(2);
     for shard in shards() {
-        let (manifest, dir) = (export(source, shard), format!("data/{}/{}", shard.group, shard.shard));
+        let (manifest, dir) =
+            (export_in(format, source, shard), format!("data/{}/{}", shard.group, shard.shard));
         for file in &manifest.files {
             let bytes = read(source, shard, file).expect("read failed");
             disk.put_file(&format!("{dir}/{}", file_name(file.id)), bytes);
         }
         disk.put_file(&format!("{dir}/manifest"), manifest.to_bytes());
     }
-    Replica::open_without_reading(disk).contents()
+    disk
 }
 
 fn stop_writing(replica: &Replica) {
@@ -40,6 +51,24 @@ fn stop_writing(replica: &Replica) {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn export_for_an_earlier_tool_has_all_rows_in_its_format(
+        events in prop::collection::vec((event(), 0..4usize), 1..12),
+    ) {
+        let source = Replica::new(1);
+        let mut order = Vec::from_iter(0..events.len());
+        order.sort_by_key(|number| number + events[*number].1);
+        for number in order {
+            source.deliver(number, &events[number].0);
+            exported(&source, Format::Extended);
+        }
+        let disk = exported(&source, Format::Basic);
+        prop_assert!(!formats(&disk).contains(&Format::Extended));
+        prop_assert_eq!(Replica::open_without_reading(disk).contents(), source.contents());
+        source.compact(1000);
+        prop_assert!(!formats(&source.disk).contains(&Format::Basic), "a copy was not removed");
+    }
 
     /// The failed flushes leave rows in both cache generations, with versions in any order.
     #[test]
@@ -63,6 +92,22 @@ proptest! {
         let events = Vec::from_iter(events.into_iter().map(|(event, ..)| event));
         prop_assert_eq!(exported_contents(&source), model_of(&events));
         prop_assert_eq!(source.disk.writes(), writes);
+    }
+}
+
+#[test]
+fn conversion_for_an_earlier_tool_leaves_room_for_writes() {
+    let (source, shard) = (Replica::new(1), shards()[0]);
+    source.deliver(0, &write(1, 1));
+    let bytes = export(&source, shard).files[0].bytes;
+    let convert = |now| run(&source.store, source.store.export_files(shard, Format::Basic, now));
+    source.disk.set_capacity(Some(source.disk.used_bytes() + (50 << 20)));
+    assert!(matches!(convert(NOW), Err(Error::DiskFull { .. })));
+    source.disk.set_capacity(Some(source.disk.used_bytes() + (80 << 20) + 8 * bytes));
+    for later_ns in 0..10 {
+        convert(NOW + later_ns).expect("export failed");
+        source.compact(0);
+        assert!(formats(&source.disk).iter().filter(|format| **format == Format::Basic).count() <= 3);
     }
 }
 

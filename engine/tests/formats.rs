@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::{Encodings, Format};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
@@ -33,22 +33,34 @@ fn read_file(disk: &SimDisk, bytes: Vec<u8>) -> Contents {
     })
 }
 
+/// An upgrade of zstd may change the bytes of format 3 without changing the format.
 #[test]
-fn tsm_output_matches_the_golden_file() {
+fn tsm_output_matches_the_golden_files() {
+    for (name, format) in [("format1.tsm", Format::Basic), ("format3.tsm", Format::Extended)] {
+        let disk = disk();
+        write(&disk, Encodings::hot(format));
+        let written = file_bytes(&disk);
+        let expected = read_file(&disk, written.clone());
+        let old = golden(name, &written);
+        assert!(read_file(&disk, old.clone()) == expected, "{name} has different contents");
+        let first = written.iter().zip(&old).position(|(a, b)| a != b);
+        assert!(written == old, "the bytes of {name} have changed, first at {first:?}");
+    }
+}
+
+/// Releases up to 0.2.0 reused the encoding parameters of one block for the next.
+#[test]
+fn choice_of_encodings_does_not_affect_the_contents() {
     let disk = disk();
-    write(&disk, CompressionTier::Hot);
-    let written = file_bytes(&disk);
-    let expected = read_file(&disk, written.clone());
-    let old = golden("format1.tsm", &written);
-    assert!(read_file(&disk, old.clone()) == expected, "the golden file has different contents");
-    let first = written.iter().zip(&old).position(|(a, b)| a != b);
-    assert!(written == old, "the bytes written have changed, first at {first:?}");
+    write(&disk, Encodings::hot(Format::Basic));
+    let expected = read_file(&disk, file_bytes(&disk));
+    assert!(read_file(&disk, include_bytes!("golden/format1_shared_choices.tsm").to_vec()) == expected);
 }
 
 #[test]
 fn float_summation_order_affects_only_statistics() {
     let disk = disk();
-    write(&disk, CompressionTier::Hot);
+    write(&disk, Encodings::hot(Format::Basic));
     let expected = read_file(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);

@@ -9,6 +9,7 @@ mod drop_field;
 mod export;
 mod faults;
 mod field_types;
+mod file_format;
 mod formats;
 mod full_disk;
 mod history;

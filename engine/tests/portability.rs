@@ -2,7 +2,7 @@
 //! the arithmetic in the encoders and the statistics.
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::data::{Column, Version};
 use tidemark_engine::tsm::TsmWriter;
 use tidemark_model::{FieldType, SeriesKey, Value};
@@ -25,7 +25,7 @@ const FIELDS: [(&str, FieldType, fn(u64) -> Value); 6] = [
 fn extreme_values_encode_identically_on_all_processors() {
     let disk = disk();
     block_on(async {
-        let mut writer = TsmWriter::create(&disk, PATH, CompressionTier::Hot).await.unwrap();
+        let mut writer = TsmWriter::create(&disk, PATH, Encodings::HOT).await.unwrap();
         for width in 1..=64 {
             writer.begin_series(&SeriesKey::build(format!("m{width:02}").as_bytes(), &[]).0).unwrap();
             let times: Vec<i64> = (0..[37, 130, 601][width as usize % 3]).collect();
@@ -40,14 +40,14 @@ fn extreme_values_encode_identically_on_all_processors() {
         }
         writer.finish(Version::new(7, 1), Version::new(9, 2)).await.unwrap();
     });
-    assert_eq!(xxh3_64(&file_bytes(&disk)), 11_954_098_662_581_828_228);
+    assert_eq!(xxh3_64(&file_bytes(&disk)), 15_451_589_864_123_705_370);
 }
 
-/// An upgrade of pco, or of the math library that guides its choices, may change this checksum without
+/// An upgrade of zstd, pco, or of the math library that guides its choices, may change this checksum without
 /// changing the format.
 #[test]
 fn cold_tier_encodes_identically_on_all_processors() {
     let disk = disk();
-    write(&disk, CompressionTier::Cold);
-    assert_eq!(xxh3_64(&file_bytes(&disk)), 17_154_952_291_891_281_347);
+    write(&disk, Encodings::COLD);
+    assert_eq!(xxh3_64(&file_bytes(&disk)), 14_274_512_215_132_970_143);
 }

@@ -3,6 +3,7 @@
 use futures_lite::future::{block_on, yield_now, zip};
 use proptest::prelude::*;
 use tidemark_engine::Result;
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::ShardRef;
 use tidemark_engine::data::coverage::Coverage;
 use tidemark_engine::data::replica_state::{ReplicaState, WatermarkAdvance};
@@ -328,7 +329,9 @@ fn standalone_server_accepts_writes_after_it_gains_a_peer_during_a_snapshot() {
             }
             server.store.enable_replication(1);
         };
-        run(&server.store, zip(server.store.export_files(shards()[0], NOW), join)).0.expect("export failed");
+        run(&server.store, zip(server.store.export_files(shards()[0], Format::Extended, NOW), join))
+            .0
+            .expect("export failed");
         server.deliver(1, &write(2, 1));
         assert_eq!(server.contents(), model_of(&[write(1, 1), write(2, 1)]), "after {polls} polls");
     }

@@ -2,6 +2,7 @@
 
 use futures_lite::future::{block_on, or};
 use proptest::prelude::*;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::{ShardRef, Version};
 use tidemark_engine::disk::sim::StopMode;
@@ -99,7 +100,8 @@ fn corrupt_store(events: &[Event]) -> Replica {
     let target = Replica::new(1);
     for (number, event) in events.iter().enumerate() {
         target.deliver(2 * number, event);
-        run(&target.store, target.store.export_files(shards()[0], NOW)).expect("flush failed");
+        run(&target.store, target.store.export_files(shards()[0], Format::Extended, NOW))
+            .expect("flush failed");
     }
     let disk = target.disk.crash();
     let (path, bytes) =
@@ -110,7 +112,8 @@ fn corrupt_store(events: &[Event]) -> Replica {
 
 /// Returns a request that allows a repair, from a backup that lists the files `backed_up` of `target`.
 fn repair_request(target: &Replica, backed_up: &[u64]) -> RestoreRequest {
-    let manifest = run(&target.store, target.store.export_files(shards()[0], NOW)).expect("flush failed");
+    let manifest = run(&target.store, target.store.export_files(shards()[0], Format::Extended, NOW))
+        .expect("flush failed");
     let files = Manifest::from_bytes(&manifest).expect("malformed manifest").files;
     let backed_up = files.iter().filter(|file| backed_up.contains(&file.id)).map(Into::into).collect();
     RestoreRequest { repair: true, backed_up, ..RestoreRequest::default() }

@@ -1,7 +1,7 @@
 //! Limits the fixed cost of a scan per series, counted in allocations because they do not vary between runs.
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
@@ -20,7 +20,7 @@ const FIELDS: &[u8; 10] = b"0123456789";
 /// Writes a file with one block per series.
 async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {
     disk.create_dir_all("data").await?;
-    let mut writer = TsmWriter::create(disk, "data/1.tsm", CompressionTier::Hot).await?;
+    let mut writer = TsmWriter::create(disk, "data/1.tsm", Encodings::HOT).await?;
     let times: Vec<i64> = (0..180).collect();
     let data = ColumnData::Integer(times.iter().map(|time| time * time % 101).collect());
     let column = Column { data, present: None };

@@ -1,17 +1,18 @@
 //! Checks that schema queries reuse earlier work, and that this never makes a result stale.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use futures_lite::future::block_on;
 use tidemark_engine::Result;
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::{BatchBuilder, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::scan::query_schema;
-use tidemark_engine::scan::request::SchemaQueryKind::{Measurements, Schema, Series, TagValues, TopSeries};
-use tidemark_engine::scan::request::{
-    MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
+use tidemark_engine::scan::request::SchemaQueryKind::{
+    self, Measurements, Schema, Series, TagValues, TopSeries,
 };
+use tidemark_engine::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryReply, SeriesOrder};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
+
+use futures_lite::future::block_on;
 use tidemark_model::point::put_value;
 use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
@@ -110,7 +111,7 @@ impl Fixture {
     }
 
     fn snapshot(&self, week: u64) -> Result<()> {
-        run(&self.store, self.store.export_files(shard(week), self.now)).map(drop)
+        run(&self.store, self.store.export_files(shard(week), Format::Extended, self.now)).map(drop)
     }
 
     fn settle(&mut self) -> Result<()> {

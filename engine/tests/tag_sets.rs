@@ -2,7 +2,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::data::{Column, ColumnData, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
@@ -17,7 +17,7 @@ const PREFIXES: [&str; 3] = ["m,_name=a", "m,_name=m", "m"];
 
 async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {
     disk.create_dir_all("data").await?;
-    let mut writer = TsmWriter::create(disk, "data/1.tsm", CompressionTier::Hot).await?;
+    let mut writer = TsmWriter::create(disk, "data/1.tsm", Encodings::HOT).await?;
     let column = Column { data: ColumnData::Integer(vec![1]), present: None };
     for prefix in PREFIXES {
         for host in 0..HOSTS {

@@ -1,5 +1,6 @@
 //! Merges and salvages replicas that have restored rows.
 
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::{ShardRef, Version};
 use tidemark_engine::store::upload_id;
 
@@ -30,7 +31,7 @@ fn import_as(id: u64, replica: &Replica, event: &Event) {
 }
 
 fn flush(replica: &Replica) {
-    run(&replica.store, replica.store.export_files(shard(), NOW)).expect("flush failed");
+    run(&replica.store, replica.store.export_files(shard(), Format::Extended, NOW)).expect("flush failed");
 }
 
 /// Restarts a replica with one file unreadable.

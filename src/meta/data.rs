@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::{
     DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, Version,
 };
@@ -506,6 +507,11 @@ impl ClusterMeta {
     #[inline]
     pub fn supports(&self, feature: Feature) -> bool {
         self.feature_level >= feature.level()
+    }
+
+    /// Returns the newest format of TSM files that all nodes can read.
+    pub fn file_format(&self) -> Format {
+        if self.supports(Feature::ExtendedFiles) { Format::Extended } else { Format::Basic }
     }
 
     /// Returns the highest feature level that every node supports.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::Encodings;
 use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::data::{Column, ShardRef, Version};
 use tidemark_engine::disk::sim::SimDisk;
@@ -316,7 +316,7 @@ async fn file_with(times: Range<i64>, value: i64) -> Vec<u8> {
     let (disk, mut column) = (SimDisk::new(0), Column::empty(FieldType::Integer));
     times.clone().for_each(|_| column.push(Some(&Value::Integer(value))));
     let written = async {
-        let mut writer = TsmWriter::create(&disk, "file.tsm", CompressionTier::Hot).await?;
+        let mut writer = TsmWriter::create(&disk, "file.tsm", Encodings::HOT).await?;
         writer.begin_series(b"m")?;
         let field = writer.intern_field(b"v", FieldType::Integer);
         writer.write_rows(&Vec::from_iter(times), &[(field, &column)]).await?;

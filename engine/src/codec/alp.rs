@@ -6,8 +6,10 @@
 //! does not round-trip exactly is stored separately as an exception. The paper decodes by multiplying with an
 //! inverse power, which needs a second exponent to get the rounding right. This implementation divides
 //! instead. Division is correctly rounded, so every decimal of up to 15 digits round-trips, and memory
-//! latency hides the cost of dividing. The number of decimal places is chosen from a sample and remembered
-//! per column.
+//! latency hides the cost of dividing. The number of decimal places is chosen from a sample.
+//!
+//! Many devices compute in 32 bits, and their 21.3 arrives as 21.299999237060547. For such a column, the
+//! decoder also rounds each quotient to a float32.
 //!
 //! ALP-RD ("real doubles") handles values that are not decimals. The top 16 or fewer bits of nearby values
 //! usually follow a few patterns, so these left bits are dictionary-encoded. The remaining right bits are
@@ -18,9 +20,10 @@ use std::mem::ManuallyDrop;
 use tidemark_model::dispatch;
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
+use super::choice::sample;
 use super::lanes::{Lanes, SHIFT_ORDER, Simd, Transform};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
-use super::{DecodeError, Prefix, SmallBuf, integer};
+use super::{DecodeError, Format, Prefix, SmallBuf, integer};
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
@@ -28,7 +31,9 @@ const POWERS: [f64; 16] =
 /// reverses the conversion.
 const ROUNDING_BIAS: f64 = (1u64 << 52) as f64 + (1u64 << 51) as f64;
 /// Number of values sampled to choose the decimal places.
-const SAMPLE_SIZE: usize = 64;
+const SAMPLE_SIZE: usize = 32;
+/// Number of values sampled to choose the ALP-RD parameters.
+const RD_SAMPLE_SIZE: usize = 128;
 /// Size of an exception in bits: the value and its position.
 const EXCEPTION_BITS: u64 = 64 + 16;
 /// Maximum number of left bits, so that a pattern fits in a `u16`.
@@ -40,7 +45,26 @@ const PATTERNS_MAX: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DecimalPlaces(u8);
 
+/// The type to which a decimal was rounded before it was stored as an `f64`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Precision {
+    Double,
+    Single,
+}
+
+impl Precision {
+    #[inline(always)]
+    fn round(self, value: f64) -> f64 {
+        if self == Self::Single { f64::from(value as f32) } else { value }
+    }
+}
+
 impl DecimalPlaces {
+    /// Returns all numbers of places, in ascending order.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        (0..POWERS.len() as u8).map(Self)
+    }
+
     /// Returns the on-disk representation.
     pub(crate) fn to_byte(self) -> u8 {
         self.0
@@ -59,7 +83,7 @@ impl DecimalPlaces {
     #[inline]
     pub(crate) fn digits(self, value: f64) -> Option<i64> {
         let digits = to_digits(value, self.power());
-        is_exact(digits, value, self.power()).then_some(digits)
+        is_exact(digits, value, self.power(), Precision::Double).then_some(digits)
     }
 
     #[inline]
@@ -97,33 +121,40 @@ impl<S: Simd> Transform<S::Lanes> for FromDigits<S> {
 /// Returns whether `digits` decodes to exactly `value`. The range check rejects infinities and NaN, which
 /// would round-trip but increase the bit width at which all other values are packed.
 #[inline]
-fn is_exact(digits: i64, value: f64, power: f64) -> bool {
+fn is_exact(digits: i64, value: f64, power: f64, precision: Precision) -> bool {
     const HALF: i64 = 1 << 51;
-    (from_digits(digits, power).to_bits() == value.to_bits()) & (digits.wrapping_add(HALF) as u64 >> 52 == 0)
+    let decoded = precision.round(from_digits(digits, power));
+    (decoded.to_bits() == value.to_bits()) & (digits.wrapping_add(HALF) as u64 >> 52 == 0)
 }
 
-/// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
-/// space.
-pub(crate) fn choose_decimal_places(values: &[f64]) -> Option<DecimalPlaces> {
-    let step = (values.len() / SAMPLE_SIZE).max(1);
-    let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE_SIZE).collect();
-    let mut best = None;
-    let mut best_bits = sample.len() as u64 * 60;
-    for places in (0..POWERS.len() as u8).map(DecimalPlaces) {
-        let (mut min, mut max, mut exceptions) = (i64::MAX, i64::MIN, 0);
-        for &value in &sample {
-            match places.digits(value) {
-                Some(digits) => {
-                    min = min.min(digits);
-                    max = max.max(digits);
+/// Returns the decimal places and precision with the smallest estimated size on a sample, or `None` if ALP
+/// would not save space.
+pub(super) fn choose_decimals(values: &[f64], format: Format) -> Option<(DecimalPlaces, Precision)> {
+    let sample: SmallBuf<f64> = sample(values, SAMPLE_SIZE).collect();
+    let narrow = sample.iter().filter(|value| Precision::Single.round(**value) == **value).count();
+    let precisions = match format == Format::Extended && 2 * narrow > sample.len() {
+        true => &[Precision::Double, Precision::Single][..],
+        false => &[Precision::Double],
+    };
+    let (mut best, mut best_bits) = (None, sample.len() as u64 * 60);
+    for places in DecimalPlaces::all() {
+        for &precision in precisions {
+            let (mut min, mut max, mut exceptions) = (i64::MAX, i64::MIN, 0);
+            for &value in &sample {
+                let digits = to_digits(value, places.power());
+                match is_exact(digits, value, places.power(), precision) {
+                    true => (min, max) = (min.min(digits), max.max(digits)),
+                    false => exceptions += 1,
                 }
-                None => exceptions += 1,
             }
-        }
-        let width = if min <= max { u64::from(width_of(max.wrapping_sub(min) as u64)) } else { 0 };
-        let bits = sample.len() as u64 * width + exceptions * EXCEPTION_BITS;
-        if bits < best_bits {
-            (best, best_bits) = (Some(places), bits);
+            let width = if min <= max { u64::from(width_of(max.wrapping_sub(min) as u64)) } else { 0 };
+            let bits = sample.len() as u64 * width + exceptions * EXCEPTION_BITS;
+            if bits < best_bits {
+                (best, best_bits) = (Some((places, precision)), bits);
+            }
+            if exceptions == 0 {
+                return best;
+            }
         }
     }
     best
@@ -131,23 +162,23 @@ pub(crate) fn choose_decimal_places(values: &[f64]) -> Option<DecimalPlaces> {
 
 /// Converts `values` into `digits` and returns the positions of the exceptions. At those positions `digits`
 /// repeats a neighboring value, so that exceptions do not increase the packed bit width.
-pub(crate) fn convert_to_digits(
+fn convert_to_digits(
     values: &[f64],
-    places: DecimalPlaces,
+    power: f64,
+    precision: Precision,
     digits: &mut SmallBuf<i64>,
 ) -> Vec<u16> {
-    let power = places.power();
-    digits.clear();
     let exception_count: u64 = dispatch!(|| {
         digits.extend(values.iter().map(|&value| to_digits(value, power)));
-        digits.iter().zip(values).map(|(&digits, &value)| u64::from(!is_exact(digits, value, power))).sum()
+        let pairs = digits.iter().zip(values);
+        pairs.map(|(&digits, &value)| u64::from(!is_exact(digits, value, power, precision))).sum()
     });
     let mut exceptions = Vec::new();
     if exception_count > 0 {
-        let mut fill =
-            digits.iter().zip(values).find(|&(&d, &v)| is_exact(d, v, power)).map_or(0, |(&d, _)| d);
+        let first = digits.iter().zip(values).find(|&(&d, &v)| is_exact(d, v, power, precision));
+        let mut fill = first.map_or(0, |(&d, _)| d);
         for (at, (slot, &value)) in digits.iter_mut().zip(values).enumerate() {
-            if is_exact(*slot, value, power) {
+            if is_exact(*slot, value, power, precision) {
                 fill = *slot;
             } else {
                 exceptions.push(at as u16);
@@ -160,25 +191,32 @@ pub(crate) fn convert_to_digits(
 
 /// Appends an ALP column: `u8 places · varint exception count · positions (u16) · bits (u64) ·
 /// integer-encoded digits`.
-pub(crate) fn encode(
+pub(super) fn encode(
     values: &[f64],
     places: DecimalPlaces,
-    digits: &[i64],
-    exceptions: &[u16],
+    precision: Precision,
+    format: Format,
     out: &mut Vec<u8>,
 ) {
+    let mut digits = SmallBuf::new();
+    let exceptions = convert_to_digits(values, places.power(), precision, &mut digits);
     out.push(places.to_byte());
     put_varint(out, exceptions.len() as u64);
-    for position in exceptions {
+    for position in &exceptions {
         out.extend_from_slice(&position.to_le_bytes());
     }
-    for &position in exceptions {
+    for &position in &exceptions {
         out.extend_from_slice(&values[position as usize].to_bits().to_le_bytes());
     }
-    integer::encode(digits, out);
+    integer::encode(&digits, format, out);
 }
 
-pub(crate) fn decode(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub(super) fn decode(
+    mut bytes: &[u8],
+    precision: Precision,
+    prefix: Prefix,
+    out: &mut Vec<f64>,
+) -> Result<(), DecodeError> {
     let count = prefix.count;
     let bytes = &mut bytes;
     let places =
@@ -191,6 +229,9 @@ pub(crate) fn decode(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) -> Re
     with_bits(out, |out| {
         dispatch!(|cpu| integer::decode_with(cpu, bytes, prefix, out, FromDigits { cpu, power }))
     })?;
+    if precision == Precision::Single {
+        out[start..].iter_mut().for_each(|slot| *slot = precision.round(*slot));
+    }
     let (positions, bits) = (positions.as_chunks::<2>().0, bits.as_chunks::<8>().0);
     for (position, bits) in positions.iter().zip(bits) {
         let at = u16::from_le_bytes(*position) as usize;
@@ -212,15 +253,14 @@ pub(crate) struct RdParams {
 
 /// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
 pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
-    let step = (values.len() / 256).max(1);
-    let mut sample: Vec<u16> =
-        values.iter().step_by(step).map(|value| (value.to_bits() >> (64 - LEFT_BITS_MAX)) as u16).collect();
+    let left_bits = |value: f64| (value.to_bits() >> (64 - LEFT_BITS_MAX)) as u16;
+    let mut sample: Vec<u16> = sample(values, RD_SAMPLE_SIZE).map(left_bits).collect();
     // Sorting by the longest pattern also sorts by every shorter one.
     sample.sort_unstable();
     let longest: Vec<(usize, u16)> = sample.chunk_by(|a, b| a == b).map(|run| (run.len(), run[0])).collect();
     let mut counts: Vec<(usize, u16)> = Vec::with_capacity(longest.len());
     let mut best = (RdParams { right_bits: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
-    for left in 1..=LEFT_BITS_MAX {
+    for left in (1..=LEFT_BITS_MAX).rev() {
         let right = 64 - left;
         let shift = LEFT_BITS_MAX - left;
         let runs = longest.chunk_by(|a, b| a.1 >> shift == b.1 >> shift);
@@ -231,14 +271,16 @@ pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
         let covered: usize = counts.iter().map(|(count, _)| count).sum();
         let exceptions = (sample.len() - covered) as u64;
         let id_width = u64::from(width_of(counts.len().saturating_sub(1) as u64));
-        let bits = (sample.len() as u64 * (u64::from(right) + id_width) + exceptions * 32)
-            / (sample.len() as u64).max(1);
-        if bits < best.1 {
+        let bits = sample.len() as u64 * (u64::from(right) + id_width) + exceptions * 32;
+        // On a tie, shorter patterns also cover more of the values outside the sample.
+        if bits <= best.1 {
             let patterns = counts.iter().map(|&(_, pattern)| pattern).collect();
             best = (RdParams { right_bits: right, patterns }, bits);
+        } else if exceptions == 0 {
+            break;
         }
     }
-    best
+    (best.0, best.1 / (sample.len() as u64).max(1))
 }
 
 /// Appends an ALP-RD column: `u8 right bits · u8 pattern count · patterns (u16) · varint exception count ·
@@ -339,7 +381,7 @@ pub(crate) fn decode_rd(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) ->
 }
 
 /// Passes `floats` to `work` as a vector of raw bits, so that values can be unpacked without a copy.
-fn with_bits<R>(floats: &mut Vec<f64>, work: impl FnOnce(&mut Vec<i64>) -> R) -> R {
+pub(super) fn with_bits<R>(floats: &mut Vec<f64>, work: impl FnOnce(&mut Vec<i64>) -> R) -> R {
     let mut owned = ManuallyDrop::new(std::mem::take(floats));
     // SAFETY: the raw parts come from a vector that is never dropped. `i64` has the size and alignment of
     // `f64`, and every bit pattern is a valid `i64`.

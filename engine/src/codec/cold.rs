@@ -77,7 +77,7 @@ fn decode_values<T: Number>(bytes: &[u8], count: usize) -> Result<Vec<T>, Decode
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{CompressionTier, FloatHint, decode_column, encode_column};
+    use crate::codec::{Encodings, decode_column, encode_column};
 
     #[test]
     fn cold_encoding_is_smaller_and_round_trips() {
@@ -90,10 +90,9 @@ mod tests {
                 level
             })
             .collect();
-        let mut hint = FloatHint::default();
         let (mut hot, mut cold) = (Vec::new(), Vec::new());
-        encode_column(Values::Integer(&walk), CompressionTier::Hot, &mut hint, &mut hot);
-        encode_column(Values::Integer(&walk), CompressionTier::Cold, &mut hint, &mut cold);
+        encode_column(Values::Integer(&walk), Encodings::HOT, &mut hot);
+        encode_column(Values::Integer(&walk), Encodings::COLD, &mut cold);
         assert!(cold.len() < hot.len(), "cold encoding has {} bytes, hot only {}", cold.len(), hot.len());
         assert_eq!(cold[0], PCO);
         assert_eq!(decode_column(FieldType::Integer, &cold, 1024), Ok(ColumnData::Integer(walk)));

@@ -4,33 +4,23 @@ use std::ops::Range;
 
 use tidemark_model::FieldType;
 
-use super::{DecodeError, FloatHint, Prefix, SmallBuf, Values, boolean, cold, float, integer, string};
+use super::{DecodeError, Encodings, Prefix, SmallBuf, Values, boolean, cold, float, integer, string};
 use crate::data::{Column, ColumnData, StringColumn};
 
-/// The trade-off between decoding speed and size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum CompressionTier {
-    /// Encodings that decode at memory speed.
-    #[default]
-    Hot,
-    /// Uses pco, which decodes several times more slowly, for columns where it is smaller.
-    Cold,
-}
-
 /// Appends an encoded column to `out`.
-pub fn encode_column(values: Values<'_>, tier: CompressionTier, hint: &mut FloatHint, out: &mut Vec<u8>) {
+pub fn encode_column(values: Values<'_>, Encodings { format, is_cold }: Encodings, out: &mut Vec<u8>) {
     let start = out.len();
     match values {
-        Values::Float(values) => float::encode(values, hint, out),
-        Values::Integer(values) => integer::encode(values, out),
+        Values::Float(values) => float::encode(values, format, out),
+        Values::Integer(values) => integer::encode(values, format, out),
         Values::Unsigned(values) => {
             let signed: SmallBuf<i64> = values.iter().map(|&value| value as i64).collect();
-            integer::encode(&signed, out);
+            integer::encode(&signed, format, out);
         }
         Values::Boolean(values) => boolean::encode(values, out),
-        Values::String(values) => string::encode(values, out),
+        Values::String(values) => string::encode(values, format, out),
     }
-    if tier == CompressionTier::Cold {
+    if is_cold {
         cold::replace_if_smaller(values, start, out);
     }
 }

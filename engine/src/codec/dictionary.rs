@@ -1,16 +1,15 @@
 //! Dictionary encoding for string columns with few distinct values.
 //!
 //! ```text
-//! varint string count · list of strings · u8 id width · packed ids
-//! list: varint length of each · u8 0 raw, 1 lz4 · (lz4: varint length) · bytes
+//! varint string count · list of strings (see string.rs) · u8 id width · packed ids
 //! ```
 
 use hashbrown::HashMap;
 
-use super::DecodeError;
 use super::bitpack::{pack, unpack, width_of};
 use super::string::{put_list, take_list};
 use super::varint::{put_varint, take_byte, take_count};
+use super::{DecodeError, Format};
 use crate::data::StringColumn;
 
 /// Returns the distinct strings in order of first appearance and the id of each value. Returns `None` if more
@@ -35,9 +34,9 @@ pub(crate) fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
     Some((strings, ids))
 }
 
-pub(crate) fn encode(strings: &[&[u8]], ids: &[u64], out: &mut Vec<u8>) {
+pub(crate) fn encode(strings: &[&[u8]], ids: &[u64], format: Format, out: &mut Vec<u8>) {
     put_varint(out, strings.len() as u64);
-    put_list(strings.iter().copied(), out);
+    put_list(strings.iter().copied(), format, out);
     let width = width_of(strings.len() as u64 - 1);
     out.push(width as u8);
     pack(ids, width, out);

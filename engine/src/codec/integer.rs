@@ -8,29 +8,65 @@
 //! 2 delta FOR      zigzag first · zigzag base · u8 width · packed (delta - base), count - 1 of them
 //! 3 patched delta  zigzag first · patched zigzag deltas, count - 1 of them
 //! 4 patched FOR    zigzag base · patched (value - base)
+//! 5 factor         see factor.rs   (format 3)
+//! 6 dictionary     see repeats.rs  (format 3)
 //! ```
-//! Each block uses the smallest encoding. If sizes are equal, it uses the one listed first, which decodes
-//! faster.
+//! The last two contain columns of lower-numbered encodings. Each block uses the smallest encoding. If sizes
+//! are equal, it uses the one listed first, which decodes faster.
 
 use tidemark_model::dispatch;
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
+use super::choice::keep_shorter;
 use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
 use super::varint::{expect_end, put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
-use super::{DecodeError, Prefix, SmallBuf, patched};
+use super::{DecodeError, Format, Prefix, SmallBuf, factor, patched, repeats};
 
 const CONSTANT: u8 = 0;
 const FRAME: u8 = 1;
 const DELTA: u8 = 2;
 const PATCHED_DELTA: u8 = 3;
 const PATCHED_FRAME: u8 = 4;
+pub(super) const FACTOR: u8 = 5;
+pub(super) const DICTIONARY: u8 = 6;
 
 /// Minimum number of values for which the patched encodings are tried.
 const PATCHED_VALUES_MIN: usize = 16;
 
+/// Minimum number of values for which a dictionary is tried.
+const DICTIONARY_VALUES_MIN: usize = 32;
+
+/// A dictionary is tried only for values that take more than this, because its ids need up to ten bits.
+pub(super) const NARROW_BYTES_MAX: usize = 2;
+
 /// Appends the encoded column, or nothing if `values` is empty.
-pub fn encode(values: &[i64], out: &mut Vec<u8>) {
+pub fn encode(values: &[i64], format: Format, out: &mut Vec<u8>) {
+    if format == Format::Basic {
+        return encode_packed(values, out);
+    }
+    let start = out.len();
+    encode_factored(values, out);
+    if values.len() >= DICTIONARY_VALUES_MIN
+        && out.len() - start > NARROW_BYTES_MAX * values.len()
+        && repeats::are_likely(values)
+    {
+        keep_shorter(start, out, |out| {
+            out.push(DICTIONARY);
+            repeats::encode(values, out);
+        });
+    }
+}
+
+/// Like [`encode`], with the encodings up to [`FACTOR`].
+pub(super) fn encode_factored(values: &[i64], out: &mut Vec<u8>) {
+    let Some(factor) = factor::find(values) else { return encode_packed(values, out) };
+    out.push(FACTOR);
+    factor::encode(values, factor, out);
+}
+
+/// Like [`encode`], with the encodings below [`FACTOR`].
+pub(super) fn encode_packed(values: &[i64], out: &mut Vec<u8>) {
     let count = values.len();
     if count == 0 {
         return;
@@ -109,6 +145,19 @@ pub(super) fn decode_prefix(bytes: &[u8], prefix: Prefix, out: &mut Vec<i64>) ->
     dispatch!(|cpu| decode_with(cpu, bytes, prefix, out, Identity))
 }
 
+/// Decodes a column inside another. Its encoding must be below `outer`, which bounds the depth of nesting.
+pub(super) fn decode_nested(
+    bytes: &[u8],
+    outer: u8,
+    prefix: Prefix,
+    out: &mut Vec<i64>,
+) -> Result<(), DecodeError> {
+    match bytes.first() {
+        Some(encoding) if *encoding < outer => decode_prefix(bytes, prefix, out),
+        _ => Err(DecodeError("invalid nested integer column")),
+    }
+}
+
 /// Adds the frame of reference to each value.
 struct AddBase<L>(L);
 
@@ -163,6 +212,11 @@ pub(crate) fn decode_with<S: Simd>(
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
             map_in_place(cpu, residuals, (sums, map));
         }
+        encoding @ (FACTOR | DICTIONARY) => {
+            let decode = if encoding == FACTOR { factor::decode } else { repeats::decode };
+            decode(std::mem::take(bytes), prefix, out)?;
+            map_in_place(cpu, &mut out[start..], map);
+        }
         _ => return Err(DecodeError("unknown integer encoding")),
     }
     expect_end(bytes, "integer column has trailing bytes")
@@ -196,9 +250,15 @@ mod tests {
 
     use super::*;
 
+    /// Checks both formats, and returns the newer encoding.
     fn check(values: &[i64]) -> Vec<u8> {
+        assert!(check_in(Format::Basic, values).first().is_none_or(|encoding| *encoding < FACTOR));
+        check_in(Format::Extended, values)
+    }
+
+    fn check_in(format: Format, values: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();
-        encode(values, &mut out);
+        encode(values, format, &mut out);
         // Decoding must append to existing values.
         let mut read = vec![7, -7];
         decode(&out, values.len(), &mut read).expect("failed to decode");
@@ -221,6 +281,28 @@ mod tests {
         jumps[700] = 1 << 40;
         assert_eq!(check(&reset)[0], PATCHED_DELTA);
         assert!(check(&jumps).len() < 300);
+    }
+
+    #[test]
+    fn common_factor_takes_no_space() {
+        let pages: Vec<i64> = (0..1000).map(|at| at * at * 7919 % 256).collect();
+        for factor in [3, 1000, 4096, 1 << 55] {
+            let bytes = check(&Vec::from_iter(pages.iter().map(|pages| pages * factor - 17)));
+            assert!(bytes[0] == FACTOR && bytes.len() < check(&pages).len() + 16, "factor {factor}");
+        }
+    }
+
+    #[test]
+    fn wide_values_that_repeat_use_a_dictionary() {
+        let values: Vec<i64> = (0..1000).map(|at: i64| (at * at % 17).pow(15) + at % 2).collect();
+        let bytes = check(&values);
+        assert!(bytes[0] == DICTIONARY && bytes.len() < 900, "encoded size is {} bytes", bytes.len());
+    }
+
+    #[test]
+    fn nesting_is_bounded() {
+        let nested = [[FACTOR, 0, 2].repeat(100_000), vec![CONSTANT, 0]].concat();
+        assert!(decode(&nested, 5, &mut Vec::new()).is_err());
     }
 
     #[test]
@@ -250,15 +332,28 @@ mod tests {
         }
 
         #[test]
+        fn multiples_and_repeats_round_trip(
+            entries in proptest::collection::vec(any::<i64>(), 1..40),
+            picks in proptest::collection::vec(0usize..40, 0..300),
+            (base, factor, shift) in (any::<i64>(), any::<i64>(), 0u32..64),
+        ) {
+            check(&Vec::from_iter(picks.iter().map(|at| entries[at % entries.len()])));
+            let multiple = |at: &usize| base.wrapping_add((*at as i64).wrapping_mul(factor >> shift));
+            check(&Vec::from_iter(picks.iter().map(multiple)));
+        }
+
+        #[test]
         fn mutated_bytes_never_panic(
             values in proptest::collection::vec(-1000i64..1000, 1..200),
             at: usize,
             byte: u8,
             cut: usize,
             count in 0usize..300,
+            shape in 0usize..3,
         ) {
-            let mut out = Vec::new();
-            encode(&values, &mut out);
+            let shaped = |value: &i64| [*value, value * 4096, (value % 7).pow(20) + value % 2][shape];
+            let (values, mut out) = (Vec::from_iter(values.iter().map(shaped)), Vec::new());
+            encode(&values, Format::Extended, &mut out);
             let at = at % out.len();
             out[at] = byte;
             let _ = decode(&out, values.len(), &mut Vec::new());
@@ -267,7 +362,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_never_panic(bytes: Vec<u8>, tag in 0u8..6, count in 0usize..1100) {
+        fn any_bytes_never_panic(bytes: Vec<u8>, tag in 0u8..8, count in 0usize..1100) {
             let mut bytes = bytes;
             bytes.insert(0, tag);
             let mut out = Vec::new();

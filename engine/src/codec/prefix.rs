@@ -26,7 +26,7 @@ mod tests {
     use proptest::prelude::*;
     use tidemark_model::FieldType;
 
-    use crate::codec::{CompressionTier, FloatHint, Values, decode_range, encode_column};
+    use crate::codec::{Encodings, Values, decode_range, encode_column};
     use crate::data::{Column, ColumnData};
 
     proptest! {
@@ -43,9 +43,10 @@ mod tests {
             let floats = |by: f64| ColumnData::Float(integers.iter().map(|it| *it as f64 / by).collect());
             let (a, b) = (a % steps.len(), b % steps.len());
             let (start, end, mut decoded) = (a.min(b), a.max(b) + 1, Column::empty(FieldType::Float));
-            for data in [floats(100.0), floats(7.0), ColumnData::Integer(integers.clone())] {
-                let (mut bytes, hint) = (Vec::new(), &mut FloatHint::default());
-                encode_column(Values::from_column(&data), CompressionTier::Hot, hint, &mut bytes);
+            let narrow = ColumnData::Float(integers.iter().map(|it| f64::from(*it as f32 / 10.0)).collect());
+            for data in [floats(100.0), floats(7.0), narrow, ColumnData::Integer(integers.clone())] {
+                let mut bytes = Vec::new();
+                encode_column(Values::from_column(&data), Encodings::HOT, &mut bytes);
                 let result = decode_range(data.field_type(), &bytes, steps.len(), start..end, &mut decoded);
                 prop_assert!(result.is_ok());
                 prop_assert_eq!(&decoded, &Column { data, present: None }.slice(start, end));

@@ -6,29 +6,34 @@
 //! 1 runs        scaled unit · varint run count · per run: varint (delta / unit) · varint length
 //! 2 differences scaled unit · integer-encoded (delta / unit), count - 1 of them
 //! 3 linear      scaled unit · varint slope · zigzag base · u8 width · packed (residual - base)
+//! 4 grid        scaled unit · varint slope · zigzag base · patched zigzag (residual - base)  (format 3)
 //! ```
 //! The unit is the largest of 1 ns, 1 µs, 1 ms and 1 s that divides all deltas. `varint.rs` defines the
 //! *scaled* and *zigzag* number formats.
 //!
 //! The linear encoding uses `timestamp = first + unit × (slope × row + residual)`. For jitter around a fixed
-//! interval it needs one bit less per row than deltas, and it allows random access.
+//! interval it needs one bit less per row than deltas, and it allows random access. The grid uses the same
+//! formula with the usual interval as its slope, so only the rows that are off the schedule take space.
 
 use std::ops::Range;
 
 use tidemark_model::{TimeRange, dispatch};
 
 use super::bitpack::{pack, unpack, width_of};
+use super::choice::keep_shorter;
 use super::delta::{PrefixSum, min_max};
 use super::lanes::{Simd, map_in_place};
 use super::varint::{
     expect_end, put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag,
+    unzigzag, zigzag,
 };
-use super::{DecodeError, SmallBuf, integer};
+use super::{DecodeError, Format, Prefix, SmallBuf, integer, patched};
 use crate::data::keep_range;
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
 const LINEAR: u8 = 3;
+const GRID: u8 = 4;
 
 /// Maximum number of deltas for the fast path, which chooses run-length encoding without trying the others if
 /// the average run has at least three deltas.
@@ -37,7 +42,7 @@ const FAST_PATH_DELTAS_MAX: usize = 32;
 const RUNS_MAX: usize = 64;
 
 /// Appends the encoding of `times`, which must be strictly increasing.
-pub fn encode(times: &[i64], out: &mut Vec<u8>) {
+pub fn encode(times: &[i64], format: Format, out: &mut Vec<u8>) {
     if times.len() < 2 {
         return;
     }
@@ -53,24 +58,16 @@ pub fn encode(times: &[i64], out: &mut Vec<u8>) {
         return encode_runs(unit, &scaled, out);
     }
     let start = out.len();
-    out.push(DIFFERENCES);
-    put_scaled(out, unit);
-    integer::encode(&scaled, out);
+    encode_runs(unit, &scaled, out);
     keep_shorter(start, out, |out| encode_linear(unit, &scaled, out));
-    keep_shorter(start, out, |out| encode_runs(unit, &scaled, out));
-}
-
-/// Keeps the shorter of `out[start..]` and the output of `encode`, preferring the latter on a tie. `encode`
-/// may decline by appending nothing.
-fn keep_shorter(start: usize, out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
-    let middle = out.len();
-    encode(out);
-    let length = out.len() - middle;
-    if length == 0 || length > middle - start {
-        return out.truncate(middle);
+    keep_shorter(start, out, |out| {
+        out.push(DIFFERENCES);
+        put_scaled(out, unit);
+        integer::encode(&scaled, format, out);
+    });
+    if format == Format::Extended {
+        keep_shorter(start, out, |out| encode_grid(unit, &scaled, out));
     }
-    out.copy_within(middle.., start);
-    out.truncate(start + length);
 }
 
 fn encode_runs(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
@@ -91,12 +88,7 @@ fn encode_runs(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
 fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     let span = scaled.iter().fold(0u64, |sum, &delta| sum.wrapping_add(delta as u64));
     let slope = span / scaled.len() as u64;
-    let mut residual = 0i64;
-    let mut residuals: SmallBuf<i64> = SmallBuf::with_capacity(scaled.len());
-    for &delta in scaled {
-        residual = residual.wrapping_add(delta).wrapping_sub(slope as i64);
-        residuals.push(residual);
-    }
+    let residuals = residuals_of(scaled, slope as i64);
     let (min, max) = min_max(&residuals);
     let width = width_of(max.wrapping_sub(min) as u64);
     out.push(LINEAR);
@@ -106,6 +98,41 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     out.push(width as u8);
     let packed: SmallBuf<u64> = residuals.iter().map(|value| value.wrapping_sub(min) as u64).collect();
     pack(&packed, width, out);
+}
+
+/// Appends nothing unless most rows are on one grid.
+fn encode_grid(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
+    let Some(slope) = majority(scaled) else { return };
+    let residuals = residuals_of(scaled, slope);
+    let Some(base) = majority(&residuals) else { return };
+    out.push(GRID);
+    put_scaled(out, unit);
+    put_varint(out, slope as u64);
+    put_zigzag(out, base);
+    let mut offsets: SmallBuf<u64> = residuals.iter().map(|value| zigzag(value.wrapping_sub(base))).collect();
+    let (width, _) = patched::best_width(&patched::histogram(&offsets), offsets.len());
+    patched::encode(&mut offsets, width, out);
+}
+
+/// Returns how far each row after the first is from a line through the first.
+fn residuals_of(deltas: &[i64], slope: i64) -> SmallBuf<i64> {
+    let mut residual = 0i64;
+    let next = |delta: &i64| {
+        residual = residual.wrapping_add(*delta).wrapping_sub(slope);
+        residual
+    };
+    deltas.iter().map(next).collect()
+}
+
+/// Returns the value that more than half of `values` have, by Boyer and Moore's vote.
+fn majority(values: &[i64]) -> Option<i64> {
+    let vote = |(candidate, lead): (i64, usize), &value: &i64| match lead {
+        0 => (value, 1),
+        _ if value == candidate => (candidate, lead + 1),
+        _ => (candidate, lead - 1),
+    };
+    let (candidate, _) = values.iter().fold((0, 0), vote);
+    (2 * values.iter().filter(|value| **value == candidate).count() > values.len()).then_some(candidate)
 }
 
 /// Divides the deltas by the largest time unit that divides them all, and returns the unit and the quotients.
@@ -252,11 +279,17 @@ fn decode_unvalidated(
             integer::decode(bytes, count - 1, out)?;
             multiply(&mut out[start + 1..], unit);
         }
-        LINEAR => {
+        LINEAR | GRID => {
             let slope = take_varint(bytes)? as i64;
             let base = take_zigzag(bytes)?;
-            let width = u32::from(take_byte(bytes)?);
-            unpack(bytes, width, count - 1, out)?;
+            if encoding == LINEAR {
+                let width = u32::from(take_byte(bytes)?);
+                unpack(bytes, width, count - 1, out)?;
+            } else {
+                patched::decode(bytes, Prefix::all(count - 1), out)?;
+                expect_end(bytes, "timestamp column has trailing bytes")?;
+                out[start + 1..].iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
+            }
             let residuals = &mut out[start + 1..];
             multiply(residuals, unit);
             let step = slope.wrapping_mul(unit);
@@ -288,9 +321,15 @@ mod tests {
 
     use super::*;
 
+    /// Checks both formats, and returns the newer encoding.
     fn check(times: &[i64]) -> Vec<u8> {
+        assert_ne!(check_in(Format::Basic, times).first(), Some(&GRID));
+        check_in(Format::Extended, times)
+    }
+
+    fn check_in(format: Format, times: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();
-        encode(times, &mut out);
+        encode(times, format, &mut out);
         // Decoding must append to existing timestamps.
         let mut read = vec![9, -9];
         let (first, last) = (times.first().copied().unwrap_or(0), times.last().copied().unwrap_or(0));
@@ -317,6 +356,14 @@ mod tests {
         let bytes = check(&jitter);
         assert!(bytes.len() < 1024, "encoded size is {} bytes", bytes.len());
         assert_eq!(bytes[0], LINEAR);
+    }
+
+    #[test]
+    fn only_late_scrapes_take_space() {
+        let late_ms = |row: i64| if row * row % 97 < 2 { 3 + row % 27 } else { 0 };
+        let times: Vec<i64> = (0..1024).map(|row| row * 15 * SECOND + late_ms(row) * 1_000_000).collect();
+        let bytes = check(&times);
+        assert!(bytes[0] == GRID && bytes.len() < 90, "encoded size is {} bytes", bytes.len());
     }
 
     #[test]
@@ -354,7 +401,7 @@ mod tests {
         #[test]
         fn any_bytes_never_panic(
             mut bytes: Vec<u8>,
-            tag in 0u8..5,
+            tag in 0u8..6,
             count in 0usize..1100,
             first: i64,
             last: i64,
@@ -370,12 +417,17 @@ mod tests {
         #[test]
         fn mutated_bytes_never_panic(
             steps in proptest::collection::vec(1i64..1000, 1..200),
+            is_grid: bool,
             at: usize,
             byte: u8,
         ) {
-            let times: Vec<i64> = steps.iter().scan(0, |sum, step| { *sum += step; Some(*sum) }).collect();
+            let mut times = Vec::from_iter(steps.iter().scan(0, |sum, step| { *sum += step; Some(*sum) }));
+            if is_grid {
+                times = (0..).zip(&steps).map(|(row, step)| row * 1000 + (step - 900).max(0)).collect();
+                check(&times);
+            }
             let mut out = Vec::new();
-            encode(&times, &mut out);
+            encode(&times, Format::Extended, &mut out);
             if !out.is_empty() {
                 let at = at % out.len();
                 out[at] = byte;

@@ -90,7 +90,7 @@ impl<D: Disk> CompactionInput<D> {
                 break;
             }
             let entry = &mut self.entry;
-            let length: u64 = entry.blocks.iter().map(|block| block.data_length).sum();
+            let length: u64 = entry.blocks.iter().map(BlockEntry::stored_bytes).sum();
             bytes += SERIES_OVERHEAD_BYTES + length;
             counts.bytes_read += (entry.key.len() + entry.blocks.len()) as u64;
             self.buffered_bytes += entry.key.len() as u64 + BLOCK_ENTRY_BYTES * entry.blocks.len() as u64;

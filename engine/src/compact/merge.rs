@@ -27,7 +27,7 @@ use tidemark_memory::{Pool, Reservation};
 use tidemark_model::{FieldType, TimeRange};
 
 use crate::cache::Cache;
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::compact::cache_input::CacheInput;
 use crate::compact::file::ShardFile;
 use crate::compact::input::{CompactionInput, Series};
@@ -97,9 +97,8 @@ pub(crate) struct Merge<D: Disk> {
     version_filter: VersionFilter,
     /// True if rows may have versions.
     has_versions: bool,
-    /// True if the output uses the cold encodings, which are slower but compress better. Input blocks with
-    /// other encodings are then re-encoded.
-    is_cold: bool,
+    /// Input blocks are re-encoded if the output is cold and they are not, or if they are in a newer format.
+    encodings: Encodings,
     read_ahead_bytes: u64,
     buffered_bytes_max: u64,
     /// This compaction's share of the memory pool.
@@ -124,7 +123,7 @@ impl<D: Disk> Merge<D> {
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
         version_filter: VersionFilter,
-        tier: CompressionTier,
+        encodings: Encodings,
     ) -> Result<Self> {
         let keeps_all_values = matches!(version_filter, VersionFilter::All(_));
         let mut inputs = Vec::with_capacity(files.len());
@@ -132,14 +131,14 @@ impl<D: Disk> Merge<D> {
             inputs.push(CompactionInput::open(file).await?);
         }
         let read_ahead_bytes = pool.limit() / READ_AHEAD_POOL_DIVISOR / inputs.len().max(1) as u64;
-        let mut writer = TsmWriter::create(disk, path, tier).await?.with_cache(block_cache);
+        let mut writer = TsmWriter::create(disk, path, encodings).await?.with_cache(block_cache);
         // Tag pages cannot be reused if rows may be dropped, because a whole series could disappear.
         let tag_source = (0..inputs.len()).rev().max_by_key(|at| inputs[*at].reader.meta().series);
         let tag_source = tag_source.filter(|_| tombstones.is_empty() && keeps_all_values);
+        let tag_source = tag_source.filter(|at| inputs[*at].reader.meta().format <= encodings.format);
         if let Some(at) = tag_source {
             writer = writer.reuse_tags_from(&inputs[at].reader).await?;
         }
-        let is_cold = tier == CompressionTier::Cold;
         let has_versions = !keeps_all_values || inputs.iter().any(|input| input.reader.meta().has_versions);
         Ok(Self {
             inputs,
@@ -149,7 +148,7 @@ impl<D: Disk> Merge<D> {
             tombstones,
             version_filter,
             has_versions,
-            is_cold,
+            encodings,
             read_ahead_bytes: read_ahead_bytes.clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES),
             buffered_bytes_max: pool.limit() / BUFFERED_POOL_DIVISOR,
             charge: pool.empty(),
@@ -240,7 +239,7 @@ impl<D: Disk> Merge<D> {
     /// Merges the current series on the fast path if it is small and there are no tombstones. Returns false
     /// if the fast path does not apply.
     async fn merge_small(&mut self, is_cached: bool, yield_budget: &YieldBudget) -> Result<bool> {
-        if self.is_cold || self.has_versions || !self.tombstones.is_empty() {
+        if self.encodings.is_cold || self.has_versions || !self.tombstones.is_empty() {
             return Ok(false);
         }
         let inputs: SmallVec<[&CompactionInput<D>; 16]> =
@@ -360,7 +359,8 @@ impl<D: Disk> Merge<D> {
             || (buffered.is_empty()
                 && next_cached_time.is_none()
                 && next_block.is_none_or(|next| is_large(next.rows)));
-        let can_copy = (self.is_cold == input.reader.meta().is_cold || !self.is_cold)
+        let can_copy = (input.reader.meta().is_cold || !self.encodings.is_cold)
+            && input.reader.meta().format <= self.encodings.format
             && !input.has_versions(&block)
             && matches!(self.version_filter, VersionFilter::All(_));
         if is_disjoint && should_copy && can_copy && !is_masked {

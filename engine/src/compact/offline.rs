@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tidemark_memory::Pool;
 use tidemark_model::{TimeRange, series_key};
 
-use crate::codec::CompressionTier;
+use crate::codec::{Encodings, Format};
 use crate::compact::content::{Content, ContentReader};
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::{Merge, VersionFilter};
@@ -21,24 +21,30 @@ const MERGE_BYTES_MAX: u64 = 128 << 20;
 
 /// Returns the path of a file that holds all rows of the shard in `dir`, or `None` if there are no rows.
 ///
-/// If the shard has a single file without tombstones or versions, returns that file. Otherwise writes a new
-/// file at `path`.
-pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) -> Result<Option<String>> {
+/// If the shard has a single file without tombstones or versions, in `format` or an older one, returns that
+/// file. Otherwise writes a new file at `path`.
+pub async fn compact_to_single_file<D: Disk>(
+    disk: &D,
+    dir: &str,
+    path: &str,
+    format: Format,
+) -> Result<Option<String>> {
     let manifest = Manifest::read(disk, dir, &disk.list(dir).await?).await?;
     let block_cache = BlockCache::new(0);
     let file_set = FileSet::new(manifest, &[], disk, dir, &block_cache)?;
     if let ([file], []) = (file_set.files.as_slice(), file_set.tombstones.as_slice())
         && file.entry.versions.is_none()
+        && (format == Format::Extended || file.reader().await?.meta().format <= format)
     {
         return Ok(Some(file.path().to_owned()));
     }
     let (pool, yield_budget) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
     // Versions are not needed in a standalone file.
-    let (filter, tier) =
-        (VersionFilter::All(Version::default()..Version::new(u64::MAX, u64::MAX)), CompressionTier::Hot);
+    let (filter, encodings) =
+        (VersionFilter::All(Version::default()..Version::new(u64::MAX, u64::MAX)), Encodings::hot(format));
     let tombstones = Rc::clone(&file_set.tombstones);
     let mut merge =
-        Merge::start(disk, &pool, &block_cache, path, &file_set.files, tombstones, filter, tier).await?;
+        Merge::start(disk, &pool, &block_cache, path, &file_set.files, tombstones, filter, encodings).await?;
     if let Err(error) = merge.run(&yield_budget).await {
         merge.abandon().await?;
         return Err(error);

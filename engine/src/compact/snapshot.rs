@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use tidemark_memory::Pool;
 
 use crate::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
-use crate::codec::CompressionTier;
+use crate::codec::{Encodings, Format};
 use crate::data::{Column, Rows, Version};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -28,6 +28,7 @@ const CHARGE_INTERVAL_SERIES: usize = 1024;
 pub(crate) async fn write_snapshot<D: Disk>(
     disk: &D,
     path: &str,
+    format: Format,
     index: &RefCell<ActiveIndex>,
     sealed: &Rc<RefCell<Cache>>,
     block_cache: &Rc<BlockCache>,
@@ -36,7 +37,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
     yield_budget: &YieldBudget,
 ) -> Result<Option<FileMeta>> {
     let sorted = sorted_positions(index, yield_budget).await;
-    let mut writer = TsmWriter::create(disk, path, CompressionTier::Hot).await?.with_cache(block_cache);
+    let mut writer = TsmWriter::create(disk, path, Encodings::hot(format)).await?.with_cache(block_cache);
     let versions = sealed.borrow().tracked_version_range();
     let is_obsolete =
         |(min, max): (Version, Version)| obsolete_versions.contains(&min) && obsolete_versions.contains(&max);

@@ -166,7 +166,7 @@ mod tests {
     use tidemark_model::FieldType;
 
     use super::*;
-    use crate::codec::CompressionTier;
+    use crate::codec::Encodings;
     use crate::data::{Column, ColumnData, Version};
     use crate::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 
@@ -176,9 +176,8 @@ mod tests {
         let disk = BlockingDisk::new(dir.path());
         block_on(async {
             disk.create_dir_all("a/b").await.expect("failed to create directory");
-            let mut writer = TsmWriter::create(&disk, "a/b/1.tsm", CompressionTier::Hot)
-                .await
-                .expect("failed to create writer");
+            let mut writer =
+                TsmWriter::create(&disk, "a/b/1.tsm", Encodings::HOT).await.expect("failed to create writer");
             writer.begin_series(b"m").expect("series is out of order");
             let field = writer.intern_field(b"v", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7, 8]), present: None };

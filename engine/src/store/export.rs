@@ -9,10 +9,10 @@ use std::rc::Rc;
 use super::background::manifest_entry;
 use super::state::export::{CacheFile, Export, temporary_id};
 use super::{Store, Transfer};
-use crate::codec::CompressionTier;
+use crate::codec::Format;
 use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::{FileEntry, Manifest};
-use crate::compact::merge::VersionFilter;
+use crate::compact::merge::{Merge, VersionFilter};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::data::coverage::Span;
 use crate::data::replica_state::ReplicaState;
@@ -20,6 +20,7 @@ use crate::data::{ShardId, ShardRef, Version};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
+use crate::tsm::FileMeta;
 
 /// An export expires after this long without a read.
 const EXPORT_TTL_NS: u64 = 300 * 1_000_000_000;
@@ -31,18 +32,26 @@ const EXPORTS_MAX: usize = 4;
 impl<D: Disk> Store<D> {
     /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them. If the
     /// flush fails, as on a full disk, the manifest also lists the cached rows as files that are in memory.
+    /// `format` is the newest that the receiver reads.
     ///
     /// The files stay readable through [`read_export`](Self::read_export) until five minutes pass without a
     /// read, or until several later exports of the shard have begun.
-    pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
-        let (file_set, cache_files, manifest) = match self.flush_for_export(shard).await {
+    pub async fn export_files(&self, shard: ShardRef, format: Format, now_ns: u64) -> Result<Vec<u8>> {
+        let (file_set, cache_files, mut manifest) = match self.flush_for_export(shard).await {
             Ok((_, file_set, manifest)) => (file_set, Vec::new(), manifest),
             Err(_) if self.0.is_closing.get() || self.0.dropped_shards.borrow().contains(&shard.shard) => {
                 return Err(Error::Closed);
             }
-            Err(_) => Box::pin(self.encode_for_export(&self.shard(shard))).await?,
+            Err(_) => Box::pin(self.encode_for_export(&self.shard(shard), format)).await?,
         };
-        self.pin_export(shard.shard, false, file_set.files, cache_files, now_ns);
+        let (mut files, mut ready_ns) = (file_set.files, now_ns);
+        if format < self.0.file_format.get() {
+            let shard = self.shard(shard);
+            files = Rc::new(Box::pin(self.convert_for_export(&shard, &files, &mut manifest, now_ns)).await?);
+            // The tool waits up to this long for the conversion.
+            ready_ns += EXPORT_TTL_NS;
+        }
+        self.pin_export(shard.shard, false, files, cache_files, ready_ns);
         // Coverage has no meaning outside the cluster, and the tools of earlier releases cannot read it.
         Ok(Manifest { coverage: None, ..manifest }.to_bytes())
     }
@@ -124,7 +133,6 @@ impl<D: Disk> Store<D> {
         token: u64,
         now_ns: u64,
     ) -> Result<Option<FileEntry>> {
-        let inner = &*self.0;
         let has_rows =
             |file: &&Rc<ShardFile<D>>| file.entry.versions.is_some_and(|(_, max)| max.timestamp >= since);
         let files: Vec<_> = file_set.files.iter().filter(has_rows).cloned().collect();
@@ -139,19 +147,28 @@ impl<D: Disk> Store<D> {
         }
         let id = temporary_id(token);
         let filter = VersionFilter::Since(Version::new(since, 0));
-        let mut merge =
-            self.start_merge(&shard.path(id), &files, file_set, filter, CompressionTier::Hot).await?;
-        if let Err(error) = merge.run(&inner.yield_budget).await {
+        let merge = self.start_merge(&shard.path(id), &files, file_set, filter, self.hot_encodings()).await?;
+        let Some(meta) = self.finish_export_merge(merge).await? else { return Ok(None) };
+        let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &(Version::default()..Version::default()));
+        entry.versions = Some((Version::new(since, 0), meta.version_max));
+        self.pin_export(shard.id, true, Rc::new(vec![self.temporary_file(shard, entry)]), Vec::new(), now_ns);
+        Ok(Some(entry))
+    }
+
+    /// Runs a merge to its end. Returns `None` if it has no rows.
+    pub(super) async fn finish_export_merge(&self, mut merge: Merge<D>) -> Result<Option<FileMeta>> {
+        if let Err(error) = merge.run(&self.0.yield_budget).await {
             merge.abandon().await?;
             return self.stop_on_write_error(Err(error));
         }
-        let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 else { return Ok(None) };
-        let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &(Version::default()..Version::default()));
-        entry.versions = Some((Version::new(since, 0), meta.version_max));
-        let file = Rc::new(ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache));
-        inner.replaced_files.borrow_mut().push(file.clone());
-        self.pin_export(shard.id, true, Rc::new(vec![file]), Vec::new(), now_ns);
-        Ok(Some(entry))
+        Ok(self.stop_on_write_error(merge.finish().await)?.0)
+    }
+
+    /// Returns a handle to a file that is in no manifest. The file is removed once the handle is dropped.
+    pub(super) fn temporary_file(&self, shard: &Shard<D>, entry: FileEntry) -> Rc<ShardFile<D>> {
+        let file = Rc::new(ShardFile::new(&self.0.disk, &shard.dir, entry, &self.0.block_cache));
+        self.0.replaced_files.borrow_mut().push(file.clone());
+        file
     }
 
     /// Writes all of the shard's cached rows to files and returns the resulting file set. The caller must

@@ -21,6 +21,7 @@ use super::background::manifest_entry;
 use super::state::export::{CacheFile, Export, temporary_id};
 use super::versions::version_floor;
 use crate::cache::Cache;
+use crate::codec::Format;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::compact::snapshot::write_snapshot;
@@ -40,6 +41,7 @@ impl<D: Disk> Store<D> {
     pub(super) async fn encode_for_export(
         &self,
         shard: &Shard<D>,
+        format: Format,
     ) -> Result<(FileSet<D>, Vec<CacheFile>, Manifest)> {
         let inner = &*self.0;
         let replayed = self.wait_for_wal_replay().await;
@@ -63,7 +65,9 @@ impl<D: Disk> Store<D> {
             for (generation, settled) in sealed.into_iter().chain([(cache.hot(), Version::new(u64::MAX, 0))])
             {
                 let omitted_versions = version_floor(&manifest.files)..settled;
-                if let Some(encoded) = self.encode_generation(&cache, generation, &omitted_versions).await {
+                if let Some(encoded) =
+                    self.encode_generation(&cache, generation, format, &omitted_versions).await
+                {
                     add(&mut manifest, encoded);
                 }
             }
@@ -79,6 +83,7 @@ impl<D: Disk> Store<D> {
         &self,
         cache: &CacheView,
         generation: &Rc<RefCell<Cache>>,
+        format: Format,
         omitted_versions: &Range<Version>,
     ) -> Option<Encoded> {
         if generation.borrow().is_empty() {
@@ -89,6 +94,7 @@ impl<D: Disk> Store<D> {
         let written = write_snapshot(
             &disk,
             "cache",
+            format.min(inner.file_format.get()),
             cache.index(),
             generation,
             &BlockCache::new(0),

@@ -40,6 +40,7 @@ impl<D: Disk> Store<D> {
                 options.files_open_max,
             ),
             disk,
+            file_format: Cell::new(options.file_format),
             options,
             pools,
             wal: OnceCell::new(),

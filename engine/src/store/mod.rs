@@ -21,6 +21,7 @@ mod delete;
 mod digest;
 mod export;
 mod export_cache;
+mod export_older;
 mod field_types;
 mod group_removal;
 mod import;

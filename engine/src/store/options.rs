@@ -4,6 +4,7 @@
 
 use std::rc::Rc;
 
+use crate::codec::Format;
 use crate::data::{ShardGroupId, ShardRef};
 use crate::journal::{JournalOptions, Progress};
 use crate::pool::PoolLimits;
@@ -51,6 +52,8 @@ pub struct StoreOptions {
     pub wal_segment_bytes: u64,
     /// Called with the WAL ID and the replay progress after each record.
     pub on_replay: Rc<dyn Fn(u64, Progress)>,
+    /// The format of new files, until [`Store::set_file_format`](super::Store::set_file_format) changes it.
+    pub file_format: Format,
     /// Whether full compactions use the slower codec that compresses better.
     pub cold_codec: bool,
     /// Maximum number of files open for reading. Other files are closed and reopened on demand.
@@ -79,6 +82,7 @@ impl StoreOptions {
             wal_bytes_max: 256 << 20,
             wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
             on_replay: Rc::new(|_, _| {}),
+            file_format: Format::Extended,
             cold_codec: false,
             files_open_max: 1024,
             scrub_interval_ns: 0,

@@ -8,7 +8,6 @@ use super::background::manifest_entry;
 use super::union::open_files;
 use super::versions::version_floor;
 use crate::binary_struct;
-use crate::codec::CompressionTier;
 use crate::compact::content::{Chunk, ContentReader};
 use crate::compact::gap::Certainty;
 use crate::compact::manifest::{FileEntry, Manifest};
@@ -77,7 +76,7 @@ impl<D: Disk> Store<D> {
         let mut reader = ContentReader(vec![open_files(&source, source.tombstones.clone()).await?]);
         let is_backed_up =
             Vec::from_iter(source.manifest.files.iter().map(|file| backed_up.contains(&file.into())));
-        let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
+        let mut writer = TsmWriter::create(disk, &shard.path(id), self.hot_encodings()).await?;
         let mut has_superseded = false;
         let mut select = |mut chunks: Vec<Chunk>| {
             let mut chunk = chunks.remove(0);

@@ -280,6 +280,11 @@ impl<D: Disk> Store<D> {
     /// Returns an entry for an upload, under the upload's ID.
     async fn upload_entry(&self, shard: &Shard<D>, id: u64) -> Result<FileEntry> {
         let reader = TsmReader::open(&self.0.disk, &shard.incoming_path(id), BlockCache::new(0)).await?;
+        if reader.meta().format > self.0.file_format.get() {
+            return Err(Error::Invalid(
+                "the file has a format that some nodes cannot read; upgrade all nodes first".to_owned(),
+            ));
+        }
         // Keep any row versions in the file, because the sender has no other record of them.
         Ok(manifest_entry(id, LEVEL_FULL, reader.meta(), &(Version::default()..Version::default())))
     }

@@ -8,7 +8,6 @@ use std::rc::Rc;
 
 use super::Store;
 use super::background::manifest_entry;
-use crate::codec::CompressionTier;
 use crate::compact::content::{Chunk, Content, ContentReader};
 use crate::compact::manifest::FileEntry;
 use crate::compact::plan::LEVEL_SNAPSHOT;
@@ -37,7 +36,7 @@ impl<D: Disk> Store<D> {
             let reader = TsmReader::open(disk, &shard.incoming_path(upload.id), BlockCache::new(0)).await;
             content.add_file(*upload, reader, b"").await?;
         }
-        let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
+        let mut writer = TsmWriter::create(disk, &shard.path(id), self.hot_encodings()).await?;
         let mut select = |mut chunks: Vec<Chunk>| {
             let mut rows = chunks.remove(0).rows;
             rows.set_version(version);

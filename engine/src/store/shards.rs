@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use super::Store;
+use crate::codec::{Encodings, Format};
 use crate::data::ShardRef;
 use crate::disk::Disk;
 use crate::error::Result;

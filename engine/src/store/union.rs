@@ -12,7 +12,6 @@ use super::conflicts::{Completeness, resolve};
 use super::repair::{deletes, refusal};
 use super::state::export::temporary_id;
 use super::{Store, Transfer};
-use crate::codec::CompressionTier;
 use crate::compact::content::{Chunk, Content, ContentReader};
 use crate::compact::gap::Gap;
 use crate::compact::manifest::{FileEntry, Manifest};
@@ -143,7 +142,7 @@ impl<D: Disk> Store<D> {
             reader.0.push(self.open_uploads(shard, index, &source.manifest, deletes).await?);
         }
         inner.disk.create_dir_all(&shard.dir).await?;
-        let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
+        let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), self.hot_encodings()).await?;
         let mut has_doubtful_loser = vec![false; replicas.len()];
         let mut select = |mut chunks: Vec<Chunk>| -> Vec<Rows> {
             chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&(Version::default()..settled)));

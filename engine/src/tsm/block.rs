@@ -33,9 +33,7 @@ use crate::checksum;
 use crate::codec::varint::{
     put_scaled, put_varint, take_bytes, take_count, take_length, take_scaled, take_u32,
 };
-use crate::codec::{
-    CompressionTier, DecodeError, FloatHint, Values, boolean, decode_column, encode_column, timestamp,
-};
+use crate::codec::{DecodeError, Encodings, Values, boolean, decode_column, encode_column, timestamp};
 use crate::data::{Bitmap, Column, ColumnData, StringColumn};
 
 /// A block is split if its strings exceed this many bytes.
@@ -157,12 +155,7 @@ pub(crate) fn take_chunks<'a>(
 }
 
 /// Appends a chunk table to `out`. Unless the block is inline, every non-empty chunk must have a checksum.
-pub(crate) fn put_chunks(
-    groups: &[GroupChunks],
-    extent: BlockExtent,
-    hints: &[FloatHint],
-    out: &mut Vec<u8>,
-) {
+pub(crate) fn put_chunks(groups: &[GroupChunks], extent: BlockExtent, out: &mut Vec<u8>) {
     let put_chunk = |chunk: &Chunk, out: &mut Vec<u8>| {
         put_varint(out, chunk.length as u64);
         if !extent.is_inline && chunk.length > 0 {
@@ -183,15 +176,8 @@ pub(crate) fn put_chunks(
                 put_varint(out, column.nulls as u64);
             }
             if extent.rows >= STATISTICS_ROWS_MIN {
-                let decimal_places = hints.get(column.layout.field.0 as usize).and_then(FloatHint::places);
                 let count = (group.rows - column.nulls) as u64;
-                statistics::put(
-                    column.layout.field_type,
-                    column.statistics.as_ref(),
-                    count,
-                    decimal_places,
-                    out,
-                );
+                statistics::put(column.layout.field_type, column.statistics.as_ref(), count, out);
             }
         }
     }
@@ -200,9 +186,7 @@ pub(crate) fn put_chunks(
 /// Encodes rows of one series into a block. The writer reuses one encoder, and its buffers, for all blocks.
 #[derive(Debug, Default)]
 pub(crate) struct BlockEncoder {
-    /// Float encoding parameters from each field's previous block, indexed by field ID.
-    pub hints: Vec<FloatHint>,
-    pub tier: CompressionTier,
+    encodings: Encodings,
     /// The chunks of the encoded block.
     pub data: Vec<u8>,
     pub layout: BlockLayout,
@@ -212,8 +196,8 @@ pub(crate) struct BlockEncoder {
 }
 
 impl BlockEncoder {
-    pub(crate) fn new(tier: CompressionTier) -> Self {
-        Self { tier, ..Self::default() }
+    pub(crate) fn new(encodings: Encodings) -> Self {
+        Self { encodings, ..Self::default() }
     }
 
     /// Encodes rows `from..to`, skipping rows that have no values. Returns the extent of the encoded rows, or
@@ -353,7 +337,7 @@ impl BlockEncoder {
         to: usize,
     ) {
         let at = self.data.len();
-        timestamp::encode(times, &mut self.data);
+        timestamp::encode(times, self.encodings.format, &mut self.data);
         let time_chunk = self.chunk_since(at);
         let (mut layouts, mut chunks) = std::mem::take(&mut self.spare);
         layouts.clear();
@@ -370,9 +354,6 @@ impl BlockEncoder {
                 put_varint(&mut self.data, encoded.len() as u64);
                 self.data.extend_from_slice(&encoded);
             }
-            if self.hints.len() <= field.0 as usize {
-                self.hints.resize_with(field.0 as usize + 1, FloatHint::default);
-            }
             let gathered;
             let values = match (&column.data, bits.map(|(_, bits)| bits).filter(|_| count < to - from)) {
                 (ColumnData::Float(values), None) => Values::Float(&values[from..to]),
@@ -384,7 +365,7 @@ impl BlockEncoder {
                     Values::from_column(&gathered)
                 }
             };
-            encode_column(values, self.tier, &mut self.hints[field.0 as usize], &mut self.data);
+            encode_column(values, self.encodings, &mut self.data);
             let layout = ColumnLayout { field, field_type: column.field_type(), is_nullable: nulls > 0 };
             layouts.push(layout);
             chunks.push(ColumnChunk {

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //!   0  8 bytes  "TideTSM1"
-//!   8  u32      format: 1, or 2 if rows have versions
-//!  12  u32      flags (1: cold)
+//!   8  u32      format: 1; 2 if rows have versions; 3 with the extended encodings
+//!  12  u32      flags (1: cold; 2: rows have versions, in format 3)
 //!  16  u64      top level offset  24  u32  length  28  u32  crc32c
 //!  32  u64      schema offset     40  u32  length  44  u32  crc32c
 //!  48  i64      min time          56  i64  max time
@@ -20,8 +20,8 @@
 //! ```
 
 use crate::checksum;
-use crate::codec::DecodeError;
 use crate::codec::varint::{take_bytes, take_u32, take_u64};
+use crate::codec::{DecodeError, Format};
 use crate::data::Version;
 
 pub const FOOTER_BYTES: usize = 256;
@@ -29,7 +29,9 @@ pub(crate) const MAGIC: &[u8; 8] = b"TideTSM1";
 const FORMAT: u32 = 1;
 /// The format of files with version columns, which older releases would mistake for fields.
 const FORMAT_VERSIONS: u32 = 2;
+const FORMAT_EXTENDED: u32 = 3;
 const COLD: u32 = 1;
+const HAS_VERSIONS: u32 = 2;
 
 /// A byte range of the file and its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -59,6 +61,7 @@ pub struct FileMeta {
     pub bytes: u64,
     /// True if the file uses the cold encodings.
     pub is_cold: bool,
+    pub format: Format,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -73,9 +76,13 @@ impl Footer {
         let meta = &self.meta;
         let mut out = Vec::with_capacity(FOOTER_BYTES);
         out.extend_from_slice(MAGIC);
-        let format = if meta.has_versions { FORMAT_VERSIONS } else { FORMAT };
+        let (format, versions_flag) = match (meta.format, meta.has_versions) {
+            (Format::Basic, false) => (FORMAT, 0),
+            (Format::Basic, true) => (FORMAT_VERSIONS, 0),
+            (Format::Extended, has_versions) => (FORMAT_EXTENDED, u32::from(has_versions) * HAS_VERSIONS),
+        };
         out.extend_from_slice(&format.to_le_bytes());
-        out.extend_from_slice(&(u32::from(meta.is_cold) * COLD).to_le_bytes());
+        out.extend_from_slice(&((u32::from(meta.is_cold) * COLD) | versions_flag).to_le_bytes());
         for section in [self.top, self.schema] {
             out.extend_from_slice(&section.offset.to_le_bytes());
             out.extend_from_slice(&section.length.to_le_bytes());
@@ -117,11 +124,12 @@ impl Footer {
         }
         let bytes = &mut bytes;
         take_bytes(bytes, 8)?;
-        let format = take_u32(bytes)?;
-        if ![FORMAT, FORMAT_VERSIONS].contains(&format) {
-            return Err(DecodeError("footer: unsupported format version"));
-        }
-        let is_cold = take_u32(bytes)? & COLD != 0;
+        let (number, flags) = (take_u32(bytes)?, take_u32(bytes)?);
+        let (format, has_versions) = match number {
+            FORMAT | FORMAT_VERSIONS => (Format::Basic, number == FORMAT_VERSIONS),
+            FORMAT_EXTENDED => (Format::Extended, flags & HAS_VERSIONS != 0),
+            _ => return Err(DecodeError("footer: unsupported format version")),
+        };
         let take_section = |bytes: &mut &[u8]| -> Result<Section, DecodeError> {
             let section =
                 Section { offset: take_u64(bytes)?, length: take_u32(bytes)?, crc: take_u32(bytes)? };
@@ -143,9 +151,10 @@ impl Footer {
             values: take_u64(bytes)?,
             version_min: Version::new(take_u64(bytes)?, take_u64(bytes)?),
             version_max: Version::new(take_u64(bytes)?, take_u64(bytes)?),
-            has_versions: format == FORMAT_VERSIONS,
+            has_versions,
             bytes: take_u64(bytes)?,
-            is_cold,
+            is_cold: flags & COLD != 0,
+            format,
         };
         if meta.bytes != length {
             return Err(DecodeError("footer: file length mismatch"));

@@ -12,7 +12,7 @@
 //! # Writing
 //!
 //! ```ignore
-//! let mut writer = TsmWriter::create(&disk, "data/7/12/000000001.tsm", CompressionTier::Hot).await?;
+//! let mut writer = TsmWriter::create(&disk, "data/7/12/000000001.tsm", Encodings::HOT).await?;
 //! writer.begin_series(b"cpu,host=a")?;                   // canonical keys, strictly ascending
 //! let usage = writer.intern_field(b"usage", FieldType::Float); // one ID for all series of the measurement
 //! writer.write_rows(&times, &[(usage, &column)]).await?; // any number of rows, strictly ascending times
@@ -63,6 +63,7 @@ pub(crate) mod inline_block;
 mod key_compression;
 pub(crate) mod key_set;
 mod open_file;
+mod page_compression;
 mod page_layouts;
 mod posting_list;
 mod reader;

@@ -160,11 +160,6 @@ impl Schema {
         fields
     }
 
-    /// Returns whether the file has any hidden column that stores write versions.
-    pub(crate) fn has_versions(&self) -> bool {
-        self.fields.iter().any(|field| is_version_column(&field.name))
-    }
-
     /// Returns a measurement's tag keys in sorted order.
     pub fn tag_keys_of(&self, measurement: &[u8]) -> Vec<&[u8]> {
         let Some(id) = self.measurement_id(measurement) else { return Vec::new() };

@@ -131,13 +131,7 @@ fn min_max<T: Copy + PartialOrd>(values: &[T], first: T) -> (T, T) {
 }
 
 /// Appends the statistics of a column of `count` values.
-pub fn put(
-    field_type: FieldType,
-    statistics: Option<&Statistics>,
-    count: u64,
-    decimal_places: Option<DecimalPlaces>,
-    out: &mut Vec<u8>,
-) {
+pub fn put(field_type: FieldType, statistics: Option<&Statistics>, count: u64, out: &mut Vec<u8>) {
     match (field_type, statistics) {
         (FieldType::Integer, Some(Statistics::Integer(aggregates))) => {
             put_zigzag(out, aggregates.min);
@@ -151,9 +145,7 @@ pub fn put(
             let bits = [aggregates.min, aggregates.max, aggregates.first, aggregates.last];
             out.push(bits.iter().enumerate().fold(0, |byte, (at, &bit)| byte | u8::from(bit) << at));
         }
-        (FieldType::Float, Some(Statistics::Float(aggregates))) => {
-            put_floats(aggregates, decimal_places, out)
-        }
+        (FieldType::Float, Some(Statistics::Float(aggregates))) => put_floats(aggregates, out),
         (FieldType::Float, _) => out.push(FLOAT_NONE),
         // Strings have no statistics. The remaining types always do, because columns are never empty.
         _ => debug_assert_eq!(field_type, FieldType::String, "BUG: statistics do not match the field type"),
@@ -174,17 +166,19 @@ fn put_offsets<T: Copy>(
     put_varint(out, bits(aggregates.sum).wrapping_sub(min.wrapping_mul(count)));
 }
 
-fn put_floats(aggregates: &Aggregates<f64>, decimal_places: Option<DecimalPlaces>, out: &mut Vec<u8>) {
+fn put_floats(aggregates: &Aggregates<f64>, out: &mut Vec<u8>) {
     let digits = |places: DecimalPlaces| {
         let Aggregates { min, max, first, last, .. } = *aggregates;
-        Some((places.digits(min)?, places.digits(max)?, places.digits(first)?, places.digits(last)?))
+        Some((
+            places,
+            places.digits(min)?,
+            [places.digits(max)?, places.digits(first)?, places.digits(last)?],
+        ))
     };
-    if let Some(decimal_places) = decimal_places
-        && let Some((min, max, first, last)) = digits(decimal_places)
-    {
+    if let Some((decimal_places, min, others)) = DecimalPlaces::all().find_map(digits) {
         out.push(decimal_places.to_byte());
         put_zigzag(out, min);
-        for digits in [max, first, last] {
+        for digits in others {
             put_varint(out, digits.wrapping_sub(min) as u64);
         }
         out.extend_from_slice(&aggregates.sum.to_bits().to_le_bytes());
@@ -291,15 +285,10 @@ mod tests {
 
     use super::*;
 
-    fn check(
-        values: Values<'_>,
-        field_type: FieldType,
-        count: usize,
-        decimal_places: Option<DecimalPlaces>,
-    ) -> usize {
+    fn check(values: Values<'_>, field_type: FieldType, count: usize) -> usize {
         let statistics = compute_statistics(values);
         let mut out = Vec::new();
-        put(field_type, statistics.as_ref(), count as u64, decimal_places, &mut out);
+        put(field_type, statistics.as_ref(), count as u64, &mut out);
         let mut rest = out.as_slice();
         assert_eq!(
             take(field_type, count as u64, &mut rest).expect("failed to decode the statistics"),
@@ -312,14 +301,14 @@ mod tests {
     #[test]
     fn small_integer_statistics_take_at_most_ten_bytes() {
         let values: Vec<i64> = (0..1024).map(|at| 40 + at * 7919 % 60).collect();
-        assert!(check(Values::Integer(&values), FieldType::Integer, values.len(), None) <= 10);
+        assert!(check(Values::Integer(&values), FieldType::Integer, values.len()) <= 10);
     }
 
     #[test]
     fn floats_with_a_nan_have_no_statistics() {
         for values in [[f64::NAN, 1.0, 2.0], [1.0, f64::NAN, 2.0], [1.0, 2.0, f64::NAN]] {
             assert_eq!(compute_statistics(Values::Float(&values)), None);
-            assert_eq!(check(Values::Float(&values), FieldType::Float, 3, None), 1);
+            assert_eq!(check(Values::Float(&values), FieldType::Float, 3), 1);
         }
         let infinite = [1.0, f64::INFINITY, f64::NEG_INFINITY, 2.0];
         let Some(Statistics::Float(aggregates)) = compute_statistics(Values::Float(&infinite)) else {
@@ -371,17 +360,17 @@ mod tests {
         #[test]
         fn statistics_round_trip(
             integers in prop::collection::vec(any::<i64>(), 1..50),
-            decimal_places in 0u8..16,
         ) {
             let count = integers.len();
-            check(Values::Integer(&integers), FieldType::Integer, count, None);
+            check(Values::Integer(&integers), FieldType::Integer, count);
             let unsigned: Vec<u64> = integers.iter().map(|&value| value as u64).collect();
-            check(Values::Unsigned(&unsigned), FieldType::Unsigned, count, None);
+            check(Values::Unsigned(&unsigned), FieldType::Unsigned, count);
             let floats: Vec<f64> = integers.iter().map(|&value| (value >> 40) as f64 / 100.0).collect();
-            check(Values::Float(&floats), FieldType::Float, count, DecimalPlaces::from_byte(decimal_places));
-            check(Values::Float(&floats), FieldType::Float, count, None);
+            let reals: Vec<f64> = integers.iter().map(|&value| value as f64 / 7.0).collect();
+            check(Values::Float(&reals), FieldType::Float, count);
+            check(Values::Float(&floats), FieldType::Float, count);
             let booleans: Vec<bool> = integers.iter().map(|&value| value % 2 == 0).collect();
-            check(Values::Boolean(&booleans), FieldType::Boolean, count, None);
+            check(Values::Boolean(&booleans), FieldType::Boolean, count);
         }
     }
 }

@@ -10,6 +10,7 @@
 
 use std::rc::Rc;
 
+use super::index::PAGE_BYTES;
 use super::reader::TsmReader;
 use super::schema::Schema;
 use super::tags::TagBuilder;
@@ -55,14 +56,14 @@ impl<D: Disk> ReusableTagPages<D> {
         let mut at = 0;
         while at < self.schema.tag_pages.len() {
             for page in self.read_pages(at).await? {
-                let added = self.reader.visit_postings(&self.schema, at, &page, |key, positions| {
+                let added = self.reader.visit_postings(&self.schema, at, page, |key, positions| {
                     let count = positions.partition_point(|position| *position < end);
                     for &position in &positions[..count] {
                         tags.add(key.measurement, key.tag_key, key.value, position);
                     }
                     count as u64
                 })?;
-                yield_budget.consume(POSTING_COST_NS * added + page.len() as u64).await;
+                yield_budget.consume(POSTING_COST_NS * added + PAGE_BYTES as u64).await;
                 at += 1;
             }
         }
@@ -79,7 +80,7 @@ mod tests {
     use tidemark_model::{FieldType, SeriesKey, series_key};
 
     use super::*;
-    use crate::codec::CompressionTier;
+    use crate::codec::Encodings;
     use crate::data::{Column, ColumnData, Version};
     use crate::disk::sim::SimDisk;
     use crate::error::Error;
@@ -101,7 +102,7 @@ mod tests {
         keys: &BTreeSet<Vec<u8>>,
         tag_source: Option<(&TsmReader<SimDisk>, &BTreeSet<Vec<u8>>)>,
     ) -> Result<TsmReader<SimDisk>> {
-        let mut writer = TsmWriter::create(disk, path, CompressionTier::Hot).await?;
+        let mut writer = TsmWriter::create(disk, path, Encodings::HOT).await?;
         if let Some((reader, _)) = tag_source {
             writer = writer.reuse_tags_from(reader).await?;
         }
@@ -125,7 +126,7 @@ mod tests {
         let (mut postings, mut at) = (Postings::new(), 0);
         while at < schema.tag_pages.len() {
             for page in reader.read_tag_pages(&schema, at).await? {
-                reader.visit_postings(&schema, at, &page, |key, positions| {
+                reader.visit_postings(&schema, at, page, |key, positions| {
                     let entry = &schema.measurements[key.measurement as usize];
                     let tag_key = key.tag_key.map(|at| entry.tag_keys[usize::from(at)].clone());
                     postings.insert((entry.name.clone(), tag_key, key.value.to_vec()), positions.clone());

@@ -8,6 +8,7 @@
 //! page:  per key: varint shared prefix length · varint suffix length · suffix · varint length
 //!                 · positions (see postings.rs)
 //! ```
+//! Pages may be compressed on disk (see `page_compression.rs`).
 
 use std::hash::BuildHasher;
 
@@ -199,8 +200,8 @@ impl TagBuilder {
         self.bytes
     }
 
-    /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
-    /// checksum.
+    /// Returns the pages in key order, each with its directory entry. The caller fills in the offset, the
+    /// stored length and the checksum.
     pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
         let mut tag_keys = Vec::new();
         for (measurement, columns) in (0..).zip(self.postings_by_tag_key) {
@@ -222,8 +223,7 @@ impl TagBuilder {
                 std::mem::swap(&mut previous, &mut entries.key);
                 has_entry = entries.next();
             }
-            let length = page.len() as u32;
-            Some((page, TagPageEntry { first_key, offset: 0, length, crc: 0 }))
+            Some((page, TagPageEntry { first_key, offset: 0, length: 0, crc: 0 }))
         })
     }
 }

@@ -10,7 +10,7 @@ use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
 use super::*;
 use crate::Error;
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::data::{Column, ColumnData, Version};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
@@ -42,8 +42,8 @@ fn to_columns(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Ve
     (times.into_iter().collect(), columns)
 }
 
-async fn write_to(disk: &SimDisk, path: &str, model: &Model, tier: CompressionTier) -> FileMeta {
-    let writer = TsmWriter::create(disk, path, tier).await.expect("failed to create the file");
+async fn write_to(disk: &SimDisk, path: &str, model: &Model, encodings: Encodings) -> FileMeta {
+    let writer = TsmWriter::create(disk, path, encodings).await.expect("failed to create the file");
     write_with(writer, model).await
 }
 
@@ -142,7 +142,7 @@ fn file_with_many_series_round_trips() {
     block_on(async {
         let disk = disk();
         let model = cpu_model(300, 100);
-        let meta = write_to(&disk, PATH, &model, CompressionTier::Hot).await;
+        let meta = write_to(&disk, PATH, &model, Encodings::HOT).await;
         assert_eq!((meta.series, meta.rows, meta.values), (300, 30_000, 60_000));
         let reader = open(&disk, PATH).await;
         assert_eq!(*reader.meta(), meta);
@@ -181,8 +181,7 @@ fn file_with_many_series_round_trips() {
 
 /// Writes series `a` and `c` with 3 blocks each, and `b` with 2,000 blocks that span several index pages.
 async fn write_long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
-    let mut writer =
-        TsmWriter::create(disk, PATH, CompressionTier::Hot).await.expect("failed to create the file");
+    let mut writer = TsmWriter::create(disk, PATH, Encodings::HOT).await.expect("failed to create the file");
     for (key, rows) in [(b"a", 3_000), (b"b", 1024 * 2000), (b"c", 3_000)] {
         writer.begin_series(key).expect("failed to begin a series");
         let field = writer.intern_field(b"v", FieldType::Integer);
@@ -293,7 +292,7 @@ fn tag_index_returns_matching_series() {
             model.insert([b"mem".as_slice(), &key[3..]].concat(), fields);
         }
         model.insert(b"lonely".to_vec(), model.values().next().expect("model is empty").clone());
-        write_to(&disk, PATH, &model, CompressionTier::Hot).await;
+        write_to(&disk, PATH, &model, Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
         let schema = reader.schema().await.expect("failed to read the file");
         assert_eq!(schema.measurement_names(), [b"cpu".as_slice(), b"lonely", b"mem"]);
@@ -360,7 +359,7 @@ fn block_statistics_match_the_values() {
         let disk = disk();
         let mut model = cpu_model(1, 5);
         model.extend(cpu_model(2, 900).into_iter().skip(1));
-        write_to(&disk, PATH, &model, CompressionTier::Hot).await;
+        write_to(&disk, PATH, &model, Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
         let mut cursor = reader.cursor(b"");
         while let Some(series) = cursor.next().await.expect("failed to read the file") {
@@ -394,7 +393,7 @@ fn only_selected_columns_are_read() {
     block_on(async {
         let disk = disk();
         let model = cpu_model(1, 1000);
-        write_to(&disk, PATH, &model, CompressionTier::Hot).await;
+        write_to(&disk, PATH, &model, Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
         let schema = reader.schema().await.expect("failed to read the file");
         let user = schema.fields_of(b"cpu")[1].0;
@@ -426,7 +425,7 @@ fn only_selected_columns_are_read() {
 fn following_blocks_are_prefetched() {
     block_on(async {
         let disk = disk();
-        write_to(&disk, PATH, &cpu_model(1, 4000), CompressionTier::Hot).await;
+        write_to(&disk, PATH, &cpu_model(1, 4000), Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
         let user = reader.schema().await.expect("failed to read the file").fields_of(b"cpu")[1].0;
         let series =
@@ -454,7 +453,7 @@ fn newly_written_blocks_are_read_from_the_cache() {
         let disk = disk();
         let cache = BlockCache::new(64 << 20);
         let model = cpu_model(3, 2000);
-        let writer = TsmWriter::create(&disk, PATH, CompressionTier::Hot)
+        let writer = TsmWriter::create(&disk, PATH, Encodings::HOT)
             .await
             .expect("failed to create the file")
             .with_cache(&cache);
@@ -485,12 +484,12 @@ fn newly_written_blocks_are_read_from_the_cache() {
         drop(reader);
         assert_eq!(cache.bytes(), 0, "closing the file must evict its entries");
 
-        let writer = TsmWriter::create(&disk, PATH, CompressionTier::Hot)
+        let writer = TsmWriter::create(&disk, PATH, Encodings::HOT)
             .await
             .expect("failed to create the file")
             .with_cache(&cache);
         drop(writer);
-        let mut writer = TsmWriter::create(&disk, PATH, CompressionTier::Hot)
+        let mut writer = TsmWriter::create(&disk, PATH, Encodings::HOT)
             .await
             .expect("failed to create the file")
             .with_cache(&cache);
@@ -512,7 +511,7 @@ fn newly_written_blocks_are_read_from_the_cache() {
 fn corrupt_column_leaves_other_columns_readable() {
     block_on(async {
         let disk = disk();
-        write_to(&disk, PATH, &cpu_model(1, 1000), CompressionTier::Hot).await;
+        write_to(&disk, PATH, &cpu_model(1, 1000), Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
         let schema = reader.schema().await.expect("failed to read the file");
         let fields: Vec<FieldId> = schema.fields_of(b"cpu").into_iter().map(|(field, ..)| field).collect();
@@ -536,11 +535,10 @@ fn copied_blocks_have_their_field_ids_remapped() {
     block_on(async {
         let disk = disk();
         let model = cpu_model(40, 1500);
-        write_to(&disk, PATH, &model, CompressionTier::Hot).await;
+        write_to(&disk, PATH, &model, Encodings::HOT).await;
         let reader = open(&disk, PATH).await;
-        let mut writer = TsmWriter::create(&disk, "data/2.tsm", CompressionTier::Hot)
-            .await
-            .expect("failed to create the file");
+        let mut writer =
+            TsmWriter::create(&disk, "data/2.tsm", Encodings::HOT).await.expect("failed to create the file");
         writer.begin_series(b"aaa").expect("failed to begin a series");
         let field = writer.intern_field(b"user", FieldType::Float);
         let column = Column { data: ColumnData::Float(vec![1.5]), present: None };
@@ -567,7 +565,7 @@ fn out_of_order_writes_are_rejected() {
     block_on(async {
         let disk = disk();
         let mut writer =
-            TsmWriter::create(&disk, PATH, CompressionTier::Hot).await.expect("failed to create the file");
+            TsmWriter::create(&disk, PATH, Encodings::HOT).await.expect("failed to create the file");
         let column = Column { data: ColumnData::Integer(vec![1, 2]), present: None };
         assert!(writer.write_rows(&[1, 2], &[]).await.is_err(), "writing rows before begin_series must fail");
         writer.begin_series(b"b").expect("failed to begin a series");
@@ -578,8 +576,7 @@ fn out_of_order_writes_are_rejected() {
         assert!(writer.begin_series(b"a").is_err());
         writer.abandon().await.expect("failed to abandon the file");
         assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
-        let writer =
-            TsmWriter::create(&disk, PATH, CompressionTier::Hot).await.expect("failed to create the file");
+        let writer = TsmWriter::create(&disk, PATH, Encodings::HOT).await.expect("failed to create the file");
         assert_eq!(writer.finish(Version::default(), Version::default()).await, Ok(None));
         assert!(disk.list("data").await.expect("failed to list the directory").is_empty());
     });
@@ -592,14 +589,14 @@ fn power_loss_never_leaves_a_partial_file() {
     let changes = {
         let disk = disk();
         let before = disk.changes();
-        block_on(write_to(&disk, PATH, &model, CompressionTier::Hot));
+        block_on(write_to(&disk, PATH, &model, Encodings::HOT));
         disk.changes() - before
     };
     for change in 0..changes {
         let disk = disk();
         disk.stop_at_change(change, crate::disk::sim::StopMode::Fails);
         block_on(async {
-            let Ok(mut writer) = TsmWriter::create(&disk, PATH, CompressionTier::Hot).await else { return };
+            let Ok(mut writer) = TsmWriter::create(&disk, PATH, Encodings::HOT).await else { return };
             for (key, fields) in &model {
                 writer.begin_series(key).expect("failed to begin a series");
                 let (times, columns) = to_columns(fields);
@@ -661,10 +658,10 @@ proptest! {
             .zip(series)
             .map(|(at, fields)| (format!("m{},t={at}", at % 2).into_bytes(), fields))
             .collect();
-        let tier = if is_cold { CompressionTier::Cold } else { CompressionTier::Hot };
+        let encodings = if is_cold { Encodings::COLD } else { Encodings::HOT };
         block_on(async {
             let disk = disk();
-            let meta = write_to(&disk, PATH, &model, tier).await;
+            let meta = write_to(&disk, PATH, &model, encodings).await;
             let reader = open(&disk, PATH).await;
             prop_assert_eq!(&read_all(&reader).await.expect("failed to read the file"), &model);
             reader.verify().await.expect("file failed verification");

@@ -16,14 +16,16 @@ use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockLayou
 use super::block_cache::{BlockCache, CacheEntry};
 use super::extent::Extent;
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
-use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page};
+use super::index::{BlockEntry, IndexPage, PAGE_BYTES, PageBuilder, TopLevel};
+use super::page_compression::{compress_index_page, compress_tag_page};
 use super::reader::TsmReader;
 use super::schema::{FieldEntry, Schema, TagPageEntry};
 use super::tag_reuse::ReusableTagPages;
 use super::tags::TagBuilder;
 use crate::checksum;
-use crate::codec::CompressionTier;
+use crate::codec::{Encodings, Format};
 use crate::data::batch::shared_prefix;
+use crate::data::versions::is_version_column;
 use crate::data::{Column, ColumnData, Version};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
@@ -39,6 +41,9 @@ pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 const WRITE_BYTES: usize = 1 << 20;
 /// Blocks up to this size are stored inline in their index page, where they need no extra read or checksums.
 const INLINE_BYTES_MAX: usize = 160;
+/// The limit instead for a series' first block, if it has the same row versions as that of the series before
+/// it, because both came in the same batches. Compression of the page then stores those versions once.
+const SHARING_INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
 /// A TSM file being written. Dropping it without calling [`Self::finish`] leaves a temporary file, which is
 /// removed at the next startup.
@@ -68,6 +73,8 @@ pub struct TsmWriter<D: Disk> {
     tags: TagBuilder,
     encoder: BlockEncoder,
     chunk_table: Vec<u8>,
+    /// The checksum of the row versions in the previous series' first block.
+    previous_versions: Option<u32>,
     /// The key of the current series.
     key: Vec<u8>,
     measurement_id: u32,
@@ -89,6 +96,8 @@ pub struct TsmWriter<D: Disk> {
 
 /// Approximate cost in nanoseconds of encoding one value.
 const ENCODE_COST_NS: u64 = 12;
+/// Approximate cost in nanoseconds of compressing one byte of strings or pages.
+const COMPRESS_COST_NS: u64 = 4;
 
 /// Adjacent blocks are cached together once they reach this size, at which a lookup costs little per block.
 const CACHED_RUN_BYTES: usize = 32 << 10;
@@ -143,7 +152,7 @@ impl Drop for WriteThrough {
 
 impl<D: Disk> TsmWriter<D> {
     /// Creates a temporary file that [`Self::finish`] renames to `path`. The directory must exist.
-    pub async fn create(disk: &D, path: &str, tier: CompressionTier) -> Result<Self> {
+    pub async fn create(disk: &D, path: &str, encodings: Encodings) -> Result<Self> {
         let temporary = temporary_path(path);
         // Remove or truncate any leftover temporary file, because it could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
@@ -171,8 +180,9 @@ impl<D: Disk> TsmWriter<D> {
             first_field: FieldId(0),
             predicted_field: None,
             tags: TagBuilder::default(),
-            encoder: BlockEncoder::new(tier),
+            encoder: BlockEncoder::new(encodings),
             chunk_table: Vec::new(),
+            previous_versions: None,
             key: Vec::new(),
             measurement_id: 0,
             measurement_length: 0,
@@ -182,7 +192,8 @@ impl<D: Disk> TsmWriter<D> {
             meta: FileMeta {
                 min_time: i64::MAX,
                 max_time: i64::MIN,
-                is_cold: tier == CompressionTier::Cold,
+                is_cold: encodings.is_cold,
+                format: encodings.format,
                 ..FileMeta::default()
             },
             write_through: None,
@@ -295,6 +306,7 @@ impl<D: Disk> TsmWriter<D> {
             field_type,
         });
         self.name_bytes += name.len() + self.field_key.len();
+        self.meta.has_versions |= is_version_column(name);
         self.fields.insert(self.field_key.clone(), field);
         field
     }
@@ -315,7 +327,8 @@ impl<D: Disk> TsmWriter<D> {
                 let written = self.add_block(&mut encoder, extent, values).await;
                 self.encoder = encoder;
                 written?;
-                self.yield_budget.consume(ENCODE_COST_NS * values).await;
+                let compress_ns = COMPRESS_COST_NS * string_bytes(columns, from, to) as u64;
+                self.yield_budget.consume(ENCODE_COST_NS * values + compress_ns).await;
             }
             from = to;
         }
@@ -369,12 +382,12 @@ impl<D: Disk> TsmWriter<D> {
         mut extent: BlockExtent,
         values: u64,
     ) -> Result<()> {
-        extent.is_inline = encoder.data.len() <= INLINE_BYTES_MAX;
+        extent.is_inline = encoder.data.len() <= INLINE_BYTES_MAX || self.repeats_versions(encoder);
         if !extent.is_inline {
             encoder.compute_checksums();
         }
         self.chunk_table.clear();
-        put_chunks(&encoder.groups, extent, &encoder.hints, &mut self.chunk_table);
+        put_chunks(&encoder.groups, extent, &mut self.chunk_table);
         let offset = self.offset();
         if !self.has_blocks {
             self.add_series().await?;
@@ -399,6 +412,24 @@ impl<D: Disk> TsmWriter<D> {
             self.page.start(self.offset(), self.meta.series - 1, true);
         }
         Ok(())
+    }
+
+    /// Returns whether a block should be inline because it has the row versions of the previous series.
+    fn repeats_versions(&mut self, block: &BlockEncoder) -> bool {
+        if !self.meta.has_versions
+            || self.has_blocks
+            || self.meta.format == Format::Basic
+            || block.data.len() > SHARING_INLINE_BYTES_MAX
+        {
+            return false;
+        }
+        let is_versions = |field| self.schema.field(field).is_some_and(|it| is_version_column(&it.name));
+        let mut columns = block.groups.iter().flat_map(|group| &group.columns);
+        let versions = columns.find(|column| is_versions(column.layout.field));
+        // Scans pay for what is inline, so the versions must be a good part of the block.
+        let versions = versions.filter(|it| 4 * it.chunk.length >= block.data.len());
+        let crc = versions.map(|it| checksum::compute(&block.data[it.chunk.at..][..it.chunk.length]));
+        std::mem::replace(&mut self.previous_versions, crc) == crc && crc.is_some()
     }
 
     /// Assigns the current series its position and indexes its tags.
@@ -436,8 +467,10 @@ impl<D: Disk> TsmWriter<D> {
         }
         let Some(tag_source) = self.tag_source.take() else {
             for (bytes, entry) in std::mem::take(&mut self.tags).into_pages() {
-                let crc = checksum::compute(&bytes);
-                self.write_tag_page(&bytes, TagPageEntry { crc, ..entry }).await?;
+                self.yield_budget.consume(COMPRESS_COST_NS * bytes.len() as u64).await;
+                let bytes = compress_tag_page(bytes, self.meta.format);
+                let (length, crc) = (bytes.len() as u32, checksum::compute(&bytes));
+                self.write_tag_page(&bytes, TagPageEntry { length, crc, ..entry }).await?;
             }
             return Ok(());
         };
@@ -462,7 +495,8 @@ impl<D: Disk> TsmWriter<D> {
         if let Some(write_through) = &mut self.write_through {
             write_through.cache_page(&bytes, entry.offset);
         }
-        let (bytes, raw_length) = compress_page(bytes);
+        self.yield_budget.consume(COMPRESS_COST_NS * bytes.len() as u64).await;
+        let (bytes, raw_length) = compress_index_page(bytes, entry.series, self.meta.format);
         entry.length = bytes.len() as u32;
         entry.raw_length = raw_length;
         entry.crc = checksum::compute(&bytes);
@@ -508,7 +542,6 @@ impl<D: Disk> TsmWriter<D> {
         self.buffer.resize(end - FOOTER_BYTES);
         self.meta.bytes = self.flushed_bytes + end as u64;
         (self.meta.version_min, self.meta.version_max) = (version_min, version_max);
-        self.meta.has_versions = self.schema.has_versions();
         self.buffer.extend_from_slice(&Footer { meta: self.meta, top, schema }.to_bytes());
         self.file.write_at(self.flushed_bytes, self.buffer).await?;
         self.file.sync().await?;
@@ -577,17 +610,17 @@ fn count_values(groups: &[super::block::GroupChunks]) -> u64 {
 /// strings or a large number of columns would make it too large.
 fn block_end(columns: &[(FieldId, &Column)], from: usize, rows: usize) -> usize {
     let mut end = rows.min(from + BLOCK_ROWS_MAX.min(rows_max(columns.len())));
-    let strings = columns.iter().filter_map(|(_, column)| match &column.data {
-        ColumnData::String(strings) => Some(strings),
-        _ => None,
-    });
-    let strings: Vec<_> = strings.collect();
-    let bytes_until = |row: usize| -> usize {
-        let start_of = |ends: &[u32]| if from == 0 { 0 } else { ends[from - 1] as usize };
-        strings.iter().map(|strings| strings.ends[row - 1] as usize - start_of(&strings.ends)).sum()
-    };
-    while end > from + 1 && bytes_until(end) > BLOCK_STRING_BYTES_MAX {
+    while end > from + 1 && string_bytes(columns, from, end) > BLOCK_STRING_BYTES_MAX {
         end = from + (end - from) / 2;
     }
     end
+}
+
+/// Returns the length of all strings in the rows `from..to`, which must not be empty.
+fn string_bytes(columns: &[(FieldId, &Column)], from: usize, to: usize) -> usize {
+    let bytes = |(_, column): &(FieldId, &Column)| match &column.data {
+        ColumnData::String(it) => it.ends[to - 1] - from.checked_sub(1).map_or(0, |before| it.ends[before]),
+        _ => 0,
+    };
+    columns.iter().map(|column| bytes(column) as usize).sum()
 }

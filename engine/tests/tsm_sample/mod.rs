@@ -2,7 +2,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::{Encodings, Format};
 use tidemark_engine::data::{Column, Version};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
@@ -51,9 +51,9 @@ const FIELDS: [(&str, FieldType); 9] = [
     ("up", FieldType::Boolean),
 ];
 
-pub fn write(disk: &SimDisk, tier: CompressionTier) -> FileMeta {
+pub fn write(disk: &SimDisk, encodings: Encodings) -> FileMeta {
     block_on(async {
-        let mut writer = TsmWriter::create(disk, PATH, tier).await.expect("failed to create writer");
+        let mut writer = TsmWriter::create(disk, PATH, encodings).await.expect("failed to create writer");
         for (series, (measurement, rows)) in
             [("cpu", 1), ("cpu", 5), ("cpu", 70), ("disk io", 1100), ("mem", 3)].into_iter().enumerate()
         {
@@ -87,12 +87,41 @@ pub fn write(disk: &SimDisk, tier: CompressionTier) -> FileMeta {
                 .collect();
             writer.write_rows(&times, &columns).await.expect("write failed");
         }
+        if encodings.format == Format::Extended {
+            write_extended_series(&mut writer).await;
+        }
         writer
             .finish(Version::new(7, 1), Version::new(9, 2))
             .await
             .expect("failed to finish file")
             .expect("file is empty")
     })
+}
+
+/// Values for the encodings of format 3, in the order of their names. The first are the row versions.
+const EXTENDED_FIELDS: [(&str, fn(i64) -> Value); 6] = [
+    ("\n", |row| Value::String([(1i64 << 60) + row * 7919, 1 + row % 3].map(i64::to_be_bytes).concat())),
+    ("bits", |row| Value::Float(((row / 20 + 2) as f64).sqrt())),
+    ("dictionary", |row| Value::Integer((row * row % 17).pow(15) + row % 2)),
+    ("factor", |row| Value::Integer(4096 * (row * row % 101))),
+    ("float32", |row| Value::Float(f64::from((2000 + row * row % 307) as f32 / 10.0))),
+    ("log", |row| Value::String(format!("GET /items/{:x} 200", row * row * 7919).into_bytes())),
+];
+
+/// Adds series that use each encoding of format 3, and have compressed pages.
+async fn write_extended_series(writer: &mut TsmWriter<SimDisk>) {
+    let times = Vec::from_iter((0..64).map(|row| row * 15_000_000 + i64::from(row % 29 == 7) * 3000));
+    for pod in 0..3 {
+        let key = format!("pod,id={pod}{}", "/kubepods/burstable".repeat(8));
+        writer.begin_series(key.as_bytes()).expect("series is out of order");
+        let columns = EXTENDED_FIELDS.map(|(name, value)| {
+            let mut column = Column::empty(value(0).field_type());
+            (0..64).for_each(|row| column.push(Some(&value(row))));
+            (writer.intern_field(name.as_bytes(), column.field_type()), column)
+        });
+        let columns = columns.each_ref().map(|(id, column)| (*id, column));
+        writer.write_rows(&times, &columns).await.expect("write failed");
+    }
 }
 
 /// Everything that can be read from a file, in comparable form.

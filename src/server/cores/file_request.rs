@@ -1,6 +1,7 @@
 //! Requests that import or export whole shard files. [`super::serve::files`] serves them.
 
 use tidemark_engine::binary_struct;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::replica_state::ReplicaState;
 use tidemark_engine::data::{NodeId, ShardRef};
@@ -35,7 +36,8 @@ pub enum FileRequest {
     /// Returns the free disk space in bytes.
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.
-    List { shard: ShardRef },
+    /// `format` is the newest that the caller reads.
+    List { shard: ShardRef, format: Format },
     /// Returns a [`Transfer`] with what `receiver` lacks, or with the whole replica. Its files stay readable
     /// for a limited time. `token` must be unique per call.
     Export { shard: ShardRef, receiver: Option<Box<ReplicaState>>, token: u64 },

@@ -319,6 +319,7 @@ fn store_options(
         full_cold_ns: setup.full_cold_ns,
         wal_segment_bytes: setup.wal_segment_bytes,
         wal_bytes_max: setup.wal_bytes_max,
+        file_format: meta.file_format(),
         cold_codec: setup.cold_codec,
         scrub_interval_ns: setup.scrub_interval_ns,
         files_open_max: setup.files_open_max,

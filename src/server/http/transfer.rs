@@ -27,6 +27,7 @@ use std::rc::Rc;
 
 use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
@@ -45,6 +46,9 @@ use crate::error::{ApiError, ErrorKind};
 use crate::service::continuous_query;
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+const CONVERSION_ADVICE: &str =
+    "; an earlier tidemarkd needs converted copies of the files, so back up with the server's version";
 
 /// The most memory that one byte of a command or a restore request decodes into.
 const DECODED_BYTES_PER_BYTE: u64 = 48;
@@ -109,12 +113,21 @@ impl Http {
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
+                let is_new = version_parameter(head, "level")? >= Feature::ExtendedFiles.level();
+                let format = if is_new { Format::Extended } else { Format::Basic };
                 let (shard, timestamp) = (shard_parameter(head)?, number_parameter(head, "clock")?);
                 let suspect = head.parameters.find("suspect").map(|_| number_parameter(head, "suspect"));
                 let (nodes, suspect) = (self.nodes(), suspect.transpose()?.map(NodeId));
-                let (node, manifest) =
-                    backup_source::flush_and_list_files(&self.cores, nodes, shard, timestamp, suspect)
-                        .await?;
+                let cores = &self.cores;
+                let listed =
+                    backup_source::flush_and_list_files(cores, nodes, shard, timestamp, suspect, format);
+                let (node, manifest) = listed.await.map_err(|error| {
+                    let mut error = ApiError::from(error);
+                    if format < cores.view().current().file_format() {
+                        error.text.push_str(CONVERSION_ADVICE);
+                    }
+                    error
+                })?;
                 binary::encode(&(node, without_coverage(manifest)))
             }
             _ if is_get => {

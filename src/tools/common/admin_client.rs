@@ -241,6 +241,7 @@ impl AdminClient {
         retry: RetryPolicy,
     ) -> Result<(NodeId, Vec<u8>)> {
         let mut replica = vec![("group", group.id.0), ("shard", shard.id.0), ("clock", hlc_timestamp)];
+        replica.push(("level", FEATURE_LEVEL.into()));
         replica.extend(suspect.map(|node| ("suspect", node.0)));
         decode_response(&request(retry, &self.connection, "GET", "files", &replica, None)?)
     }

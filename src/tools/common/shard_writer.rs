@@ -4,7 +4,7 @@
 //! before `t=a`, and its keys may not be canonical. Out-of-order series go into another file.
 
 use smallvec::SmallVec;
-use tidemark_engine::codec::CompressionTier;
+use tidemark_engine::codec::{Encodings, Format};
 use tidemark_engine::data::{Column, Version};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::tsm::{FieldId, TsmWriter};
@@ -25,6 +25,7 @@ const WRITER_BYTES_MAX: usize = 24 << 20;
 
 pub(crate) struct ShardWriters {
     disk: BlockingDisk,
+    format: Format,
     /// Prefix of the file names.
     file_prefix: String,
     /// The open files of each shard, indexed by the shard's position in the shard group.
@@ -51,10 +52,11 @@ pub(crate) struct ShardFile {
 }
 
 impl ShardWriters {
-    pub(crate) fn new(disk: BlockingDisk, name: &str, shards: usize) -> Self {
+    pub(crate) fn new(disk: BlockingDisk, name: &str, shards: usize, format: Format) -> Self {
         let shards = (0..shards).map(|_| Vec::new()).collect();
         Self {
             disk,
+            format,
             file_prefix: name.to_owned(),
             shards,
             current: (0, 0),
@@ -107,7 +109,7 @@ impl ShardWriters {
         self.files_created += 1;
         let name = format!("{}-{number}.tsm", self.file_prefix);
         let writer =
-            TsmWriter::create(&self.disk, &name, CompressionTier::Hot).await.map_err(engine_error)?;
+            TsmWriter::create(&self.disk, &name, Encodings::hot(self.format)).await.map_err(engine_error)?;
         Ok(OpenFile { writer, file: ShardFile { shard, name, number }, last_key: Vec::new() })
     }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use smallvec::SmallVec;
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::Column;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
@@ -56,6 +57,8 @@ pub(super) struct ImportTask {
     pub time: TimeRange,
     /// Whether its values win over the target's.
     pub replace: bool,
+    /// The newest format that the target reads.
+    pub format: Format,
 }
 
 impl ImportTask {
@@ -128,7 +131,7 @@ fn write_files(
 
     let dir = TempDir::new_in(scratch)?;
     let disk = BlockingDisk::new(dir.path());
-    let mut writers = ShardWriters::new(disk.clone(), &task.name(), task.target.shards.len());
+    let mut writers = ShardWriters::new(disk.clone(), &task.name(), task.target.shards.len(), task.format);
     let skipped_path = task.skipped_path(scratch);
     let mut skipped = SkippedWriter::new(&skipped_path);
     block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;

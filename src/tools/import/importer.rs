@@ -241,7 +241,14 @@ fn tasks_within(group: &SourceGroup, meta: &ClusterMeta, time: TimeRange, replac
             (target.range().intersect(&time), meta.cluster_id, Some(group.server_id));
         let id =
             TaskId { cluster, server, source_group: group.id, target_group: target.id.0, start: time.start };
-        ImportTask { id, group: group.clone(), target: Arc::clone(target), time, replace }
+        ImportTask {
+            id,
+            group: group.clone(),
+            target: Arc::clone(target),
+            time,
+            replace,
+            format: meta.file_format(),
+        }
     };
     let policy = meta.retention_policy(&group.database, &group.policy);
     policy.into_iter().flat_map(|policy| policy.groups_in(time)).map(task).collect()

@@ -13,6 +13,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_lite::future::block_on;
 use tidemark_cli::errln;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
@@ -107,7 +108,7 @@ fn export_all(
 fn export_shard(layout: &DataLayout, shard: &Shard<'_>, merged: &str, out: &mut dyn Write) -> io::Result<()> {
     // Without its manifest, a shard would look empty.
     let Some(manifest) = layout.manifest(shard) else { return Ok(()) };
-    match block_on(compact_to_single_file(&layout.disk, &shard_dir(shard.id), merged)) {
+    match block_on(compact_to_single_file(&layout.disk, &shard_dir(shard.id), merged, Format::Extended)) {
         Ok(path) => {
             let reader = path.and_then(|path| TolerantReader::open(&layout.disk, &path, &layout.corruptions));
             return reader.map_or(Ok(()), |reader| reader.write_lines(&[], 0, out));

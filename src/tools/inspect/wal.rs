@@ -84,6 +84,7 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::codec::Format;
     use tidemark_engine::compact::offline::compact_to_single_file;
     use tidemark_engine::data::{BatchBuilder, ColumnData, ShardGroupId, ShardId};
     use tidemark_engine::disk::Disk;
@@ -118,10 +119,11 @@ mod tests {
             .expect("failed to replay the WAL");
         assert!(corruptions.is_empty(), "{corruptions:?}");
         let merged_path = overlay_dir.path().join("whole.tsm");
-        let file = compact_to_single_file(&disk, "data/2/5", &merged_path.to_string_lossy())
-            .await
-            .expect("failed to compact the shard")
-            .expect("the shard has no rows");
+        let file =
+            compact_to_single_file(&disk, "data/2/5", &merged_path.to_string_lossy(), Format::Extended)
+                .await
+                .expect("failed to compact the shard")
+                .expect("the shard has no rows");
         let reader =
             TsmReader::open(&disk, &file, BlockCache::new(0)).await.expect("failed to open the TSM file");
         let series = reader.uncached_cursor().next().await.unwrap().expect("the file has no series");

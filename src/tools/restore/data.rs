@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::data::{Column, NodeId, Rows};
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -157,9 +158,9 @@ impl GroupRestore<'_> {
                     let (dir, time) = (shard_dir(source), part.time.intersect(&group.range()));
                     let files = match read.files {
                         None => Vec::new(),
-                        _ if is_same_layout => {
-                            Vec::from_iter(merge(&checkout, &dir)?.map(|file| (position, file)))
-                        }
+                        _ if is_same_layout => Vec::from_iter(
+                            merge(&checkout, &dir, self.meta.file_format())?.map(|file| (position, file)),
+                        ),
                         _ => block_on(self.repartition(&checkout, &dir, time, group, excluded))?,
                     };
                     Ok((read, files))
@@ -201,7 +202,8 @@ impl GroupRestore<'_> {
             (BlockingDisk::new(checkout.path()), self.selected.request.measurement.as_ref());
         let reader = RowReader::open(&disk, dir, measurement.map(String::as_bytes), time).await;
         let (mut reader, mut current_key) = (reader.map_err(engine_error)?, Vec::new());
-        let mut writers = ShardWriters::new(disk.clone(), "part", group.shards.len());
+        let mut writers =
+            ShardWriters::new(disk.clone(), "part", group.shards.len(), self.meta.file_format());
         while let Some((key, mut rows)) = reader.next().await.map_err(engine_error)? {
             let measurement = series_key::measurement(key);
             remove_fields(&mut rows, excluded.iter().filter(|it| it.measurement == *measurement));
@@ -304,9 +306,10 @@ fn remove_fields<'a>(rows: &mut Rows, fields: impl Iterator<Item = &'a FieldDefi
     }
 }
 
-/// Returns a file with all rows of the shard in `dir`, if it has any.
-fn merge(checkout: &Checkout, dir: &str) -> Result<Option<PathBuf>> {
-    let merged = block_on(compact_to_single_file(&BlockingDisk::new(checkout.path()), dir, "merged.tsm"));
+/// Returns a file with all rows of the shard in `dir`, if it has any, in `format` or an older one.
+fn merge(checkout: &Checkout, dir: &str, format: Format) -> Result<Option<PathBuf>> {
+    let disk = BlockingDisk::new(checkout.path());
+    let merged = block_on(compact_to_single_file(&disk, dir, "merged.tsm", format));
     Ok(merged.map_err(engine_error)?.map(|file| checkout.path().join(file)))
 }
 

@@ -3,6 +3,7 @@
 //! so does a lost shard that this one has replaced.
 
 use std::fs;
+use tidemark_engine::codec::Format;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::offline::compact_to_single_file;
@@ -149,7 +150,7 @@ async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: Sha
     for layer in [below, checkout] {
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
-        let merged = compact_to_single_file(&disk, &input.to_string_lossy(), &output).await;
+        let merged = compact_to_single_file(&disk, &input.to_string_lossy(), &output, Format::Extended).await;
         let Some(merged) = merged.map_err(engine_error)? else { continue };
         // A shard's only file is not copied. Moving a link leaves the repository as it is.
         fs::rename(&merged, &path).map_err(failed_to("rename", &path))?;

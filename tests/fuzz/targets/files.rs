@@ -1,7 +1,7 @@
 //! Fuzzes file formats. Checksums are disabled here so that corrupt bytes reach the decoders.
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::{self, CompressionTier, FloatHint, Values, timestamp};
+use tidemark_engine::codec::{self, Encodings, Format, Values, timestamp};
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::tombstone::Predicate;
 use tidemark_engine::data::coverage::Span;
@@ -93,6 +93,7 @@ pub fn tsm(bytes: &[u8]) {
     block_on(async {
         let Ok(reader) = TsmReader::open(&disk, FILE, BlockCache::new(1 << 20)).await else { return };
         let Ok(_) = reader.schema().await else { return };
+        let _ = reader.tag_positions(b"cpu", b"host", b"a").await;
         let mut cursor = reader.cursor(b"");
         while let Ok(Some(series)) = cursor.next().await {
             for block in &series.blocks {
@@ -103,15 +104,18 @@ pub fn tsm(bytes: &[u8]) {
 }
 
 pub fn tsm_seeds() -> Vec<Vec<u8>> {
-    [CompressionTier::Hot, CompressionTier::Cold].into_iter().map(|tier| block_on(tsm_file(tier))).collect()
+    let all = [Encodings::hot(Format::Basic), Encodings::HOT, Encodings::COLD];
+    all.into_iter().map(|encodings| block_on(tsm_file(encodings))).collect()
 }
 
-async fn tsm_file(tier: CompressionTier) -> Vec<u8> {
+async fn tsm_file(encodings: Encodings) -> Vec<u8> {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data/1/1").await.expect("failed to create the shard directory");
-    let mut writer = TsmWriter::create(&disk, FILE, tier).await.expect("failed to create the TSM file");
+    let mut writer = TsmWriter::create(&disk, FILE, encodings).await.expect("failed to create the TSM file");
     for host in ["a", "b"] {
-        writer.begin_series(format!("cpu,host={host}").as_bytes()).expect("failed to begin the series");
+        // The long tag gets the pages compressed.
+        let key = format!("cpu,host={host},path={}", "/pods".repeat(60));
+        writer.begin_series(key.as_bytes()).expect("failed to begin the series");
         let times: Vec<i64> = (0..300).map(|row| row * 10 + row % 3).collect();
         let value = |field_type, row: i64| match field_type {
             FieldType::Float => Value::Float(row as f64 / 8.0),
@@ -206,7 +210,22 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
     let integers: Vec<i64> = (0..200).map(|row| row * row % 101 - 50).collect();
     let increasing: Vec<i64> = (0..200).map(|row| row * 1000 + row % 7).collect();
     let bits: Vec<bool> = (0..200).map(|row| row % 3 == 0).collect();
+    let narrow: Vec<f64> = floats.iter().map(|value| f64::from(*value as f32)).collect();
+    let steps: Vec<f64> = (0..200).map(|row| f64::from(row / 20 + 2).sqrt()).collect();
+    let multiples: Vec<i64> = integers.iter().map(|value| value * 4096).collect();
+    let repeats: Vec<i64> = integers.iter().map(|value| (value % 9).pow(15)).collect();
+    let (mut lines, mut pairs) = (StringColumn::default(), StringColumn::default());
+    for time in &increasing {
+        lines.push(format!("GET /items/{time} 200").as_bytes());
+        pairs.push([time.to_be_bytes(), (time % 3).to_be_bytes()].as_flattened());
+    }
     for values in [
+        Values::Float(&narrow),
+        Values::Float(&steps),
+        Values::Integer(&multiples),
+        Values::Integer(&repeats),
+        Values::String(&lines),
+        Values::String(&pairs),
         Values::Float(&floats),
         Values::Float(&reciprocals),
         Values::Integer(&integers),
@@ -214,14 +233,18 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
         Values::Boolean(&bits),
         Values::String(&strings),
     ] {
-        for tier in [CompressionTier::Hot, CompressionTier::Cold] {
+        for encodings in [Encodings::hot(Format::Basic), Encodings::HOT, Encodings::COLD] {
             let mut bytes = vec![40];
-            codec::encode_column(values, tier, &mut FloatHint::default(), &mut bytes);
+            codec::encode_column(values, encodings, &mut bytes);
             seeds.push(bytes);
         }
     }
-    let mut bytes = vec![40];
-    timestamp::encode(&increasing, &mut bytes);
-    seeds.push(bytes);
+    let mostly_on_time = (0..200).map(|row| row * 1000 + 3 * i64::from(row % 33 == 1)).collect();
+    for times in [increasing, mostly_on_time] {
+        let mut bytes = vec![40];
+        timestamp::encode(&times, Format::Extended, &mut bytes);
+        seeds.push(bytes);
+    }
+    seeds.dedup();
     seeds
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use tidemark_model::{FieldType, SeriesKey, Value};
 
 use super::*;
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::data::{BatchBuilder, Column, Version};
 use crate::disk::sim::SimDisk;
 use crate::scan::cursor::Cursor;
@@ -30,8 +30,7 @@ fn build_keys(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
 
 async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<SimDisk> {
     let path = format!("data/{number}.tsm");
-    let mut writer =
-        TsmWriter::create(disk, &path, CompressionTier::Hot).await.expect("failed to create the file");
+    let mut writer = TsmWriter::create(disk, &path, Encodings::HOT).await.expect("failed to create the file");
     for (at, key) in keys.iter().enumerate() {
         writer.begin_series(key).expect("failed to begin a series");
         let mut column = Column::empty(FieldType::Integer);

@@ -18,7 +18,7 @@ use super::request::*;
 use super::rows::TOP_ROWS_MAX;
 use super::source::{FileSource, FileTombstones};
 use super::*;
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::compact::tombstone::{Predicate, Tombstone};
 use crate::data::{BatchBuilder, Column, ShardGroupId, ShardId, ShardRef, TagFilter, Version, Window};
 use crate::disk::Disk;
@@ -146,8 +146,7 @@ async fn write_file(
     block_rows: usize,
 ) -> Option<TsmReader<SimDisk>> {
     let steps: Vec<Step> = writes.iter().cloned().map(Step::Write).collect();
-    let mut writer =
-        TsmWriter::create(disk, path, CompressionTier::Hot).await.expect("failed to create the file");
+    let mut writer = TsmWriter::create(disk, path, Encodings::HOT).await.expect("failed to create the file");
     for (key, rows) in build_model(&steps) {
         writer.begin_series(&key).expect("failed to begin a series");
         let rows: Vec<_> = rows.into_iter().collect();

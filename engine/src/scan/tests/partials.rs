@@ -183,9 +183,8 @@ proptest! {
 async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data").await.expect("failed to create the data directory");
-    let mut writer = TsmWriter::create(&disk, "data/1.tsm", CompressionTier::Hot)
-        .await
-        .expect("failed to create the file");
+    let mut writer =
+        TsmWriter::create(&disk, "data/1.tsm", Encodings::HOT).await.expect("failed to create the file");
     writer.begin_series(&key(0)).expect("failed to begin a series");
     let fields = [writer.intern_field(b"f", FieldType::Float), writer.intern_field(b"i", FieldType::Integer)];
     for block in 0..blocks {

@@ -9,7 +9,6 @@
 use std::rc::Rc;
 
 use super::manifest_entry;
-use crate::codec::CompressionTier;
 use crate::compact::merge::VersionFilter;
 use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
 use crate::data::Version;
@@ -62,7 +61,7 @@ impl<D: Disk> Store<D> {
         let id = self.allocate_file_id(shard, &mut manifest);
         let omitted_versions = Version::default()..self.settled_version(shard, false);
         let (path, filter) = (shard.path(id), VersionFilter::All(omitted_versions.clone()));
-        let started = self.start_merge(&path, &file_set.files, &file_set, filter, CompressionTier::Hot).await;
+        let started = self.start_merge(&path, &file_set.files, &file_set, filter, self.hot_encodings()).await;
         let mut merge = match started {
             Ok(merge) => merge,
             Err(Error::Corrupted { .. }) => return self.snapshot(shard).await,

@@ -22,7 +22,7 @@ use self::state::{RunningCompaction, was_applied};
 use super::Store;
 use super::state::space::Work;
 use super::versions::version_floor;
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::{CompactionCounts, Merge, VersionFilter};
@@ -251,6 +251,7 @@ impl<D: Disk> Store<D> {
                 write_snapshot(
                     &disk,
                     &path,
+                    inner.file_format.get(),
                     index,
                     sealed,
                     block_cache,
@@ -471,13 +472,11 @@ impl<D: Disk> Store<D> {
         let applied = Rc::new(Vec::from_iter(masking.cloned()));
         let needs_rewrite = !applied.is_empty()
             || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
-        let tier = match plan.level {
-            LEVEL_FULL if inner.options.cold_codec => CompressionTier::Cold,
-            _ => CompressionTier::Hot,
-        };
+        let is_cold = plan.level == LEVEL_FULL && inner.options.cold_codec;
+        let encodings = Encodings { is_cold, ..self.hot_encodings() };
         let mut manifest = (*file_set.manifest).clone();
         if let ([file], false) = (files, needs_rewrite)
-            && (tier == CompressionTier::Hot || file.reader().await?.meta().is_cold)
+            && (!is_cold || file.reader().await?.meta().is_cold)
         {
             // A single file that needs no rewriting only changes its level.
             manifest.files[plan.start].level = plan.level;
@@ -488,7 +487,8 @@ impl<D: Disk> Store<D> {
         let filter = VersionFilter::All(omitted_versions.clone());
         let disk = inner.disk.with_claim(matches!(work, Work::Purge(..)).then_some(Claim::Rewrite));
         let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), applied.clone());
-        let merge = Merge::start(&disk, pool, &inner.block_cache, &path, files, tombstones, filter, tier);
+        let merge =
+            Merge::start(&disk, pool, &inner.block_cache, &path, files, tombstones, filter, encodings);
         let merge = merge.await.inspect_err(|error| {
             shard.set_needs_planning(matches!(error, Error::DiskFull { .. }));
             inner.stats.borrow_mut().compaction_errors += 1;
@@ -514,10 +514,11 @@ impl<D: Disk> Store<D> {
         files: &[Rc<ShardFile<D>>],
         file_set: &FileSet<D>,
         filter: VersionFilter,
-        tier: CompressionTier,
+        encodings: Encodings,
     ) -> Result<Merge<D>> {
         let (pool, tombstones) = (&self.0.pools.compaction, file_set.tombstones.clone());
-        Merge::start(&self.0.disk, pool, &self.0.block_cache, path, files, tombstones, filter, tier).await
+        Merge::start(&self.0.disk, pool, &self.0.block_cache, path, files, tombstones, filter, encodings)
+            .await
     }
 
     /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.

@@ -21,6 +21,7 @@ use super::StoreOptions;
 use super::background::state::BackgroundState;
 use super::commit::state::CommitState;
 use super::replay::state::ReplayState;
+use crate::codec::Format;
 use crate::compact::file::ShardFile;
 use crate::data::{IdSet, ShardId};
 use crate::disk::Disk;

@@ -28,7 +28,7 @@
 //!   · varint count of series that start in the page · u8 flags (1: continues) · i64 min time
 //!   · varint (max time - min time)
 //! ```
-//! Pages are LZ4-compressed on disk if that saves space, because keys share more than their prefixes.
+//! Pages are compressed on disk if that saves space (see `page_compression.rs`).
 
 mod builder;
 mod top_level;
@@ -60,31 +60,6 @@ const CONTINUES: u32 = 1;
 
 const INLINE: u8 = 1;
 const NEGATIVE_START: u8 = 2;
-
-/// Compresses a page if that saves more than an eighth. Returns the bytes to write and the decompressed
-/// length, which is 0 if the page was not compressed.
-pub(crate) fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
-    let compressed = lz4_flex::block::compress(&bytes);
-    if compressed.len() < bytes.len() - bytes.len() / 8 {
-        (compressed, bytes.len() as u32)
-    } else {
-        (bytes, 0)
-    }
-}
-
-/// Reverses [`compress_page`].
-pub(crate) fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, DecodeError> {
-    const MALFORMED: DecodeError = DecodeError("index page: decompression failed");
-    if raw_length == 0 {
-        return Ok(bytes);
-    }
-    // LZ4's ratio is at most 255:1, which bounds the allocation that a corrupt length can cause.
-    if raw_length as usize / 255 > bytes.len() {
-        return Err(MALFORMED);
-    }
-    let raw = lz4_flex::block::decompress(&bytes, raw_length as usize).map_err(|_| MALFORMED)?;
-    if raw.len() == raw_length as usize { Ok(raw) } else { Err(MALFORMED) }
-}
 
 /// A verified, decompressed index page with its parsed header, or a *slice*: a copy of some of its series.
 #[derive(Debug)]
@@ -451,6 +426,11 @@ impl BlockEntry {
 
     pub(super) fn page(&self) -> &Rc<IndexPage> {
         &self.page
+    }
+
+    /// Returns the length of the block's data, including any that is in the page.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        if self.is_inline { self.table_length.into() } else { self.data_length }
     }
 
     /// Returns the offset of the chunk table within [`page`](Self::page).

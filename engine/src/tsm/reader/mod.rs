@@ -26,9 +26,10 @@ use super::block_cache::{BlockCache, CacheEntry};
 use super::catalog::FileMeasurement;
 use super::evictable::{Charged, Slot};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
-use super::index::{BlockEntry, IndexPage, TopLevel, decompress_page};
+use super::index::{BlockEntry, IndexPage, TopLevel};
 use super::key_set::{FingerprintCache, SeriesFingerprint};
 use super::open_file::OpenFile;
+use super::page_compression::{decompress_index_page, decompress_tag_page};
 use super::schema::{Schema, TagPageEntry};
 use super::shared_catalog::SharedCatalog;
 use super::statistics::Statistics;
@@ -366,7 +367,7 @@ impl<D: Disk> TsmReader<D> {
         if !checksum::verify(&bytes, entry.crc) {
             return Err(self.corrupted(entry.offset, "index page: checksum mismatch"));
         }
-        let bytes = self.or_corrupt(entry.offset, decompress_page(bytes, entry.raw_length))?;
+        let bytes = self.or_corrupt(entry.offset, decompress_index_page(bytes, entry.raw_length))?;
         let page = self.or_corrupt(entry.offset, IndexPage::new(bytes, entry.offset))?;
         if page.first_position != entry.first_position
             || page.series != entry.series + u32::from(entry.continues)
@@ -432,13 +433,13 @@ impl<D: Disk> TsmReader<D> {
             return Ok(page);
         }
         let bytes = self.read_verified(entry.offset, entry.length, entry.crc, "tag page").await?;
-        let page = Rc::new(TagPage::new(bytes));
+        let page = Rc::new(TagPage::new(self.or_corrupt(entry.offset, decompress_tag_page(bytes))?));
         inner.cache.put(inner.cache_file_id, entry.offset, CacheEntry::TagPage(page.clone()));
         Ok(page)
     }
 
-    /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Bypasses the block
-    /// cache.
+    /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Returns them as they
+    /// are stored, and bypasses the block cache.
     pub(super) async fn read_tag_pages(&self, schema: &Schema, at: usize) -> Result<Vec<Vec<u8>>> {
         let start = schema.tag_pages[at].offset;
         let mut end = start;
@@ -463,17 +464,18 @@ impl<D: Disk> TsmReader<D> {
         Ok(verified_pages)
     }
 
-    /// Calls `visit` with each key and posting list in `page`, the tag page at index `at`. Returns the sum of
-    /// the values that `visit` returns.
+    /// Calls `visit` with each key and posting list in `page`, the stored tag page at index `at`. Returns the
+    /// sum of the values that `visit` returns.
     pub(super) fn visit_postings(
         &self,
         schema: &Schema,
         at: usize,
-        page: &[u8],
+        page: Vec<u8>,
         mut visit: impl FnMut(TagIndexKey<'_>, &Positions) -> u64,
     ) -> Result<u64> {
         let (mut positions, mut sum) = (Vec::new(), 0);
-        let visited = visit_page(page, |key, bytes| {
+        let page = self.or_corrupt(schema.tag_pages[at].offset, decompress_tag_page(page))?;
+        let visited = visit_page(&page, |key, bytes| {
             let key = TagIndexKey::parse(key)?;
             if !schema.contains(&key) {
                 return Err(DecodeError("tag page: unknown tag key"));
@@ -579,6 +581,7 @@ impl<D: Disk> TsmReader<D> {
         for page in &schema.tag_pages {
             bytes_read += u64::from(page.length);
             let bytes = self.read_verified(page.offset, page.length, page.crc, "tag page").await?;
+            let bytes = self.or_corrupt(page.offset, decompress_tag_page(bytes))?;
             let visited = visit_page(&bytes, |_, bytes| {
                 positions.clear();
                 self.decode_positions(bytes, &mut positions)?;

@@ -6,7 +6,7 @@ use futures_lite::future::block_on;
 use tidemark_model::{FieldType, TimeRange};
 
 use super::{TsmFile, TsmReader};
-use crate::codec::CompressionTier;
+use crate::codec::Encodings;
 use crate::data::{Column, ColumnData, TagFilter, Version};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
@@ -37,7 +37,7 @@ impl Shard {
         let paths = Vec::from_iter((0..files).map(|file| format!("data/{file}.tsm")));
         block_on(disk.create_dir_all("data"))?;
         for (file, path) in paths.iter().enumerate() {
-            let mut writer = block_on(TsmWriter::create(&disk, path, CompressionTier::Hot))?;
+            let mut writer = block_on(TsmWriter::create(&disk, path, Encodings::HOT))?;
             for key in keys.iter().skip(file).step_by(paths.len()) {
                 writer.begin_series(key.as_bytes())?;
                 let columns = b"0123456789".map(|name| {

@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::index::fields::FieldDefinition;
@@ -121,12 +122,14 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
 /// 0, any replica qualifies. Returns that replica's node and the encoded manifest, which lists the files.
 ///
 /// `suspect` is a node that has sent the caller a corrupt file. It verifies its replica, and is tried last.
+/// `format` is the newest that the caller reads.
 pub(crate) async fn flush_and_list_files(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,
     backup_timestamp: u64,
     suspect: Option<NodeId>,
+    format: Format,
 ) -> Result<(NodeId, Vec<u8>), ReplicaError> {
     let (runtime, local_node) = (cores.runtime(), NodeId(cores.node()));
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
@@ -165,11 +168,14 @@ pub(crate) async fn flush_and_list_files(
             let result =
                 match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
                     (Some(core), _) => {
-                        let result = cores.run_file_request(core, FileRequest::List { shard }).await;
+                        let result = cores.run_file_request(core, FileRequest::List { shard, format }).await;
                         result.map_err(|error| ReplicaError::Rejected(local_node, error))
                     }
                     (None, Some(nodes)) => {
-                        shard_files::call_owner(nodes, owner, shard, ShardFilesOp::ListFiles).await
+                        let converts = format < meta.file_format();
+                        let op =
+                            if converts { ShardFilesOp::ListBasicFiles } else { ShardFilesOp::ListFiles };
+                        shard_files::call_owner(nodes, owner, shard, op).await
                     }
                     (None, None) => Err(ReplicaError::Rejected(local_node, Error::Closed)),
                 };

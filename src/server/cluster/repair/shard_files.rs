@@ -14,11 +14,13 @@
 //! 5    request a repair     source node, range count,   empty
 //!                           u8 whether to rebuild
 //! 6    verify the files                                 empty
+//! 7    list files in TSM 2                              manifest
 //! ```
 
 use std::time::Duration;
 
 use tidemark_engine::binary_enum;
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::data::replica_state::ReplicaState;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
@@ -31,6 +33,8 @@ use crate::cores::{Cores, FileRequest, RepairRequest};
 
 /// Long, because the source may have to flush a large cache first.
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
+/// As long as the tool waits for a list of files.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The request of [`RpcMethod::ShardFiles`].
 type ShardFilesRequest = (ShardId, ShardGroupId, ShardFilesOp);
@@ -39,6 +43,8 @@ type ShardFilesRequest = (ShardId, ShardGroupId, ShardFilesOp);
 pub(crate) enum ShardFilesOp {
     /// Flushes the shard to files and returns the manifest that lists them.
     ListFiles,
+    /// The same, with copies of the files that a tool before feature level 6 cannot read.
+    ListBasicFiles,
     /// Reads a chunk, given the file ID, offset and length.
     ReadChunk(u64, u64, u64),
     /// Exports what a replica in this state lacks, or everything. The second value is unique per request.
@@ -60,6 +66,7 @@ binary_enum!(ShardFilesOp, "unknown shard file operation", {
     4 => ConfirmHealthy,
     5 => RequestRepair(request),
     6 => Verify,
+    7 => ListBasicFiles,
 });
 
 pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;
@@ -91,8 +98,9 @@ pub(crate) async fn call_owner(
     shard: ShardRef,
     op: ShardFilesOp,
 ) -> Result<Vec<u8>, ReplicaError> {
+    let timeout = if op == ShardFilesOp::ListBasicFiles { CONVERSION_TIMEOUT } else { RPC_TIMEOUT };
     let request: ShardFilesRequest = (shard.shard, shard.group, op);
-    let response = nodes.call(owner, RpcMethod::ShardFiles, encode(&request), RPC_TIMEOUT).await;
+    let response = nodes.call(owner, RpcMethod::ShardFiles, encode(&request), timeout).await;
     decode_response(nodes, owner, response)
 }
 
@@ -148,7 +156,8 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
 async fn run(cores: &Cores, shard: ShardRef, op: ShardFilesOp) -> FileResult {
     let core = local_core(cores, shard.shard, shard.group).ok_or(tidemark_engine::Error::Closed)?;
     let request = match op {
-        ShardFilesOp::ListFiles => FileRequest::List { shard },
+        ShardFilesOp::ListFiles => FileRequest::List { shard, format: Format::Extended },
+        ShardFilesOp::ListBasicFiles => FileRequest::List { shard, format: Format::Basic },
         ShardFilesOp::ReadChunk(file, offset, length) => FileRequest::Read { shard, file, offset, length },
         ShardFilesOp::Export(receiver, token) => {
             FileRequest::Export { shard, receiver: receiver.map(Box::new), token }

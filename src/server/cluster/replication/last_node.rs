@@ -6,6 +6,7 @@
 //! versions, from when the node first has a peer until all three are gone.
 
 use tidemark_engine::Result;
+use tidemark_engine::codec::Format;
 use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
@@ -69,7 +70,7 @@ async fn flush_and_remove_marker<D: Disk>(cores: &Cores, disk: &D) -> Result<()>
     for (group, shard) in meta.live_shards() {
         let Some(core) = cores.core_of(shard) else { continue };
         let shard = ShardRef { shard: shard.id, group: group.id };
-        cores.run_file_request(core, FileRequest::List { shard }).await?;
+        cores.run_file_request(core, FileRequest::List { shard, format: Format::Extended }).await?;
     }
     if has_peers(cores) { Ok(()) } else { disk.remove_dir(VERSIONS_MARKER).await }
 }

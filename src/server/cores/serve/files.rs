@@ -53,10 +53,12 @@ impl<D: Disk> Server<D> {
                 return Ok(binary::encode(&self.remove_replica(shard).await?));
             }
             FileRequest::FinishRemoval { shard, index } => self.finish_removal(shard, index),
-            FileRequest::List { shard } => {
+            FileRequest::List { shard, format } => {
                 // A caller with old metadata must not back up a replica that is joining or being removed.
                 self.check_serving(shard)?;
-                return self.unless_moved(&[shard], self.store.export_files(shard, self.now_ns())).await;
+                return self
+                    .unless_moved(&[shard], self.store.export_files(shard, format, self.now_ns()))
+                    .await;
             }
             FileRequest::Export { shard, receiver, token } => {
                 let meta = self.cores.view().current();

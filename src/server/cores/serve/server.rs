@@ -368,6 +368,7 @@ impl<D: Disk> Server<D> {
         self.follow_moves(&meta);
         self.purge_skipped_groups(&meta);
         self.update_replicas(&meta);
+        self.store.set_file_format(meta.file_format());
         self.cores.view().install(meta);
         self.services.metadata_changed();
     }
