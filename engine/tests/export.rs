@@ -23,7 +23,7 @@ fn export_in(format: Format, source: &Replica, shard: ShardRef) -> Manifest {
 }
 
 fn read(source: &Replica, shard: ShardRef, file: &FileEntry) -> Result<Vec<u8>> {
-    run(&source.store, source.store.read_export(shard, file.id, 0, file.bytes as usize, NOW))
+    run(&source.store, source.store.read_export(shard, file.id, 0, file.bytes as usize, NOW + 1))
 }
 
 /// Returns the rows in an export of every shard.
@@ -96,19 +96,23 @@ proptest! {
 }
 
 #[test]
-fn conversion_for_an_earlier_tool_leaves_room_for_writes() {
+fn converted_file_is_on_disk_only_during_its_download_and_leaves_room_for_writes() {
     let (source, shard) = (Replica::new(1), shards()[0]);
     source.deliver(0, &write(1, 1));
-    let bytes = export(&source, shard).files[0].bytes;
-    let convert = |now| run(&source.store, source.store.export_files(shard, Format::Basic, now));
-    source.disk.set_capacity(Some(source.disk.used_bytes() + (50 << 20)));
-    assert!(matches!(convert(NOW), Err(Error::DiskFull { .. })));
-    source.disk.set_capacity(Some(source.disk.used_bytes() + (80 << 20) + 8 * bytes));
-    for later_ns in 0..10 {
-        convert(NOW + later_ns).expect("export failed");
+    let file = export_in(Format::Basic, &source, shard).files[0];
+    let footer_at = file.bytes - 256;
+    let copies_after_reading = |offset, length, later_ns| {
+        let read = source.store.read_export(shard, file.id, offset, length, NOW + later_ns);
+        assert_eq!(run(&source.store, read).expect("read failed").len(), length);
         source.compact(0);
-        assert!(formats(&source.disk).iter().filter(|format| **format == Format::Basic).count() <= 3);
-    }
+        formats(&source.disk).iter().filter(|format| **format == Format::Basic).count()
+    };
+    assert_eq!(copies_after_reading(footer_at, 256, 1), 0);
+    assert_eq!(copies_after_reading(0, 100, 2), 1);
+    assert_eq!(copies_after_reading(100, file.bytes as usize - 100, 3), 0);
+    source.disk.set_capacity(Some(source.disk.used_bytes() + (50 << 20)));
+    let listed = run(&source.store, source.store.export_files(shard, Format::Basic, NOW));
+    assert!(matches!(listed, Err(Error::DiskFull { .. })));
 }
 
 #[test]

@@ -130,10 +130,12 @@ fn grown_segments_are_recycled_without_zeroing() {
             assert!(disk.used_bytes() <= *peak_bytes.get_or_insert(disk.used_bytes()) + SEGMENT_BYTES);
             assert!(journal.spare_count() >= 9);
         }
+        let disk = disk.crash();
+        let (journal, records, _) = open(&disk, preallocated()).await.unwrap();
+        assert!(records.len() == 2 && records.iter().all(|(_, body)| body[0] == 3));
+        assert!(journal.spare_count() >= 9);
         journal.limit_spares(1).await.unwrap();
         assert_eq!(disk.files().len(), 2);
-        let (_, records, _) = open(&disk.crash(), preallocated()).await.unwrap();
-        assert!(records.len() == 2 && records.iter().all(|(_, body)| body[0] == 3));
     });
 }
 

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use super::background::manifest_entry;
-use super::state::export::{CacheFile, Export, temporary_id};
+use super::state::export::{CacheFile, ConvertedFile, Export, temporary_id};
 use super::{Store, Transfer};
 use crate::codec::Format;
 use crate::compact::file::{ShardFile, file_name};
@@ -44,14 +44,14 @@ impl<D: Disk> Store<D> {
             }
             Err(_) => Box::pin(self.encode_for_export(&self.shard(shard), format)).await?,
         };
-        let (mut files, mut ready_ns) = (file_set.files, now_ns);
         if format < self.0.file_format.get() {
-            let shard = self.shard(shard);
-            files = Rc::new(Box::pin(self.convert_for_export(&shard, &files, &mut manifest, now_ns)).await?);
-            // The tool waits up to this long for the conversion.
-            ready_ns += EXPORT_TTL_NS;
+            let listed = Box::pin(self.list_converted(shard, &file_set.files, &mut manifest, now_ns)).await?;
+            // The tool waits up to this long for the list.
+            let ready_ns = now_ns + EXPORT_TTL_NS;
+            self.pin_export(shard.shard, false, file_set.files, cache_files, listed, ready_ns);
+        } else {
+            self.pin_export(shard.shard, false, file_set.files, cache_files, Vec::new(), now_ns);
         }
-        self.pin_export(shard.shard, false, files, cache_files, ready_ns);
         // Coverage has no meaning outside the cluster, and the tools of earlier releases cannot read it.
         Ok(Manifest { coverage: None, ..manifest }.to_bytes())
     }
@@ -72,7 +72,7 @@ impl<D: Disk> Store<D> {
         let Some(receiver) =
             receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.timestamp, saved))
         else {
-            self.pin_export(shard.id, false, file_set.files, Vec::new(), now_ns);
+            self.pin_export(shard.id, false, file_set.files, Vec::new(), Vec::new(), now_ns);
             return Ok(Transfer { since: None, manifest, superseded: Vec::new() });
         };
         // Everything from the first missing batch on is needed, because a compaction may have replaced its
@@ -151,7 +151,14 @@ impl<D: Disk> Store<D> {
         let Some(meta) = self.finish_export_merge(merge).await? else { return Ok(None) };
         let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &(Version::default()..Version::default()));
         entry.versions = Some((Version::new(since, 0), meta.version_max));
-        self.pin_export(shard.id, true, Rc::new(vec![self.temporary_file(shard, entry)]), Vec::new(), now_ns);
+        self.pin_export(
+            shard.id,
+            true,
+            Rc::new(vec![self.temporary_file(shard, entry)]),
+            Vec::new(),
+            Vec::new(),
+            now_ns,
+        );
         Ok(Some(entry))
     }
 
@@ -193,6 +200,7 @@ impl<D: Disk> Store<D> {
         is_temporary: bool,
         files: Rc<Vec<Rc<ShardFile<D>>>>,
         cache_files: Vec<CacheFile>,
+        converted: Vec<Rc<ConvertedFile<D>>>,
         now_ns: u64,
     ) {
         let mut exports = self.0.exports.borrow_mut();
@@ -210,6 +218,7 @@ impl<D: Disk> Store<D> {
             is_temporary,
             files,
             cache_files,
+            converted,
             expires_at_ns: now_ns + EXPORT_TTL_NS,
         });
     }
@@ -224,7 +233,7 @@ impl<D: Disk> Store<D> {
         length: usize,
         now_ns: u64,
     ) -> Result<Vec<u8>> {
-        let mut pinned = None;
+        let (mut pinned, mut converted) = (None, None);
         // The request does not say which export it belongs to, so it extends all that have the file.
         for export in self.0.exports.borrow_mut().iter_mut().filter(|export| export.shard == shard.shard) {
             if let Some(CacheFile { contents, .. }) = export.cache_files.iter().find(|it| it.id == file) {
@@ -240,8 +249,23 @@ impl<D: Disk> Store<D> {
                 export.expires_at_ns = now_ns + EXPORT_TTL_NS;
                 pinned = Some(Rc::clone(on_disk));
             }
+            if let Some(listed) = export.converted.iter().find(|it| it.entry.id == file) {
+                export.expires_at_ns = now_ns + EXPORT_TTL_NS;
+                converted = Some(Rc::clone(listed));
+            }
         }
-        let pinned = pinned.ok_or(Error::Closed)?;
+        match converted {
+            Some(file) => Box::pin(self.read_converted(shard, &file, (offset, length), now_ns)).await,
+            None => self.read_file_range(&*pinned.ok_or(Error::Closed)?, offset, length).await,
+        }
+    }
+
+    pub(super) async fn read_file_range(
+        &self,
+        pinned: &ShardFile<D>,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>> {
         let opened = self.0.disk.open(pinned.path(), OpenMode::Read).await;
         let file = opened.map_err(|error| pinned.missing_as_corrupt(error))?;
         let bytes = file.read_at(offset, length).await;

@@ -73,7 +73,7 @@ pub struct TsmWriter<D: Disk> {
     tags: TagBuilder,
     encoder: BlockEncoder,
     chunk_table: Vec<u8>,
-    /// The checksum of the row versions in the previous series' first block.
+    /// The checksum of the row versions in the last block that could have shared them.
     previous_versions: Option<u32>,
     /// The key of the current series.
     key: Vec<u8>,

@@ -123,7 +123,9 @@ impl Http {
                     backup_source::flush_and_list_files(cores, nodes, shard, timestamp, suspect, format);
                 let (node, manifest) = listed.await.map_err(|error| {
                     let mut error = ApiError::from(error);
-                    if format < cores.view().current().file_format() {
+                    if error.kind == Some(ErrorKind::DiskFull)
+                        && format < cores.view().current().file_format()
+                    {
                         error.text.push_str(CONVERSION_ADVICE);
                     }
                     error

@@ -1,8 +1,10 @@
 //! The files that an export in progress has pinned.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use crate::compact::file::ShardFile;
+use crate::compact::manifest::FileEntry;
 use crate::data::ShardId;
 use crate::disk::Disk;
 use crate::disk::memory::MemoryFile;
@@ -24,6 +26,15 @@ pub(in crate::store) struct CacheFile {
     pub contents: Result<MemoryFile>,
 }
 
+/// A file that is exported in an older format.
+pub(in crate::store) struct ConvertedFile<D: Disk> {
+    pub entry: FileEntry,
+    pub footer: Vec<u8>,
+    pub original: Rc<ShardFile<D>>,
+    /// Present between the reads of a download.
+    pub copy: RefCell<Option<Rc<ShardFile<D>>>>,
+}
+
 /// Pins the files of one export. Files that a compaction has replaced are removed only after they are
 /// unpinned.
 pub(in crate::store) struct Export<D: Disk> {
@@ -32,6 +43,7 @@ pub(in crate::store) struct Export<D: Disk> {
     pub is_temporary: bool,
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
     pub cache_files: Vec<CacheFile>,
+    pub converted: Vec<Rc<ConvertedFile<D>>>,
     /// When the export expires. Each read extends this time.
     pub expires_at_ns: u64,
 }
