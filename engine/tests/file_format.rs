@@ -16,9 +16,9 @@ use crate::support::{run, shards};
 use crate::tsm_sample::{PATH, disk};
 
 pub fn formats(disk: &SimDisk) -> Vec<Format> {
-    let format =
-        |path: &str| block_on(TsmReader::open(disk, path, BlockCache::new(0))).unwrap().meta().format;
-    disk.files().iter().filter(|(path, _)| path.ends_with(".tsm")).map(|(path, _)| format(path)).collect()
+    let open = |path: &str| block_on(TsmReader::open(disk, path, BlockCache::new(0))).expect("open failed");
+    let paths = disk.files().into_iter().map(|(path, _)| path);
+    paths.filter(|path| path.ends_with(".tsm")).map(|path| open(&path).meta().format).collect()
 }
 
 #[test]

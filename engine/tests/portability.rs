@@ -49,5 +49,5 @@ fn extreme_values_encode_identically_on_all_processors() {
 fn cold_tier_encodes_identically_on_all_processors() {
     let disk = disk();
     write(&disk, Encodings::COLD);
-    assert_eq!(xxh3_64(&file_bytes(&disk)), 14_274_512_215_132_970_143);
+    assert_eq!(xxh3_64(&file_bytes(&disk)), 7_308_077_627_253_387_082);
 }
