@@ -1,10 +1,24 @@
-//! The handle to a core's thread, for either backend.
+//! Starts a core's thread on either backend.
+
+pub use tidemark_ring::Features;
+
+use crate::executor::Executor;
+use crate::host::pin_thread;
+use crate::{Runtime, backend};
+
+/// How a core does its I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Io {
+    /// On io_uring, with as many of these features as the kernel has.
+    Ring(Features),
+    Epoll,
+}
 
 /// A core's thread.
 pub struct CoreThread<T> {
-    pub(crate) handle: std::thread::JoinHandle<std::io::Result<T>>,
+    handle: std::thread::JoinHandle<std::io::Result<T>>,
     /// Receives one message once the executor runs.
-    pub(crate) started: flume::Receiver<()>,
+    started: flume::Receiver<()>,
 }
 
 impl<T> CoreThread<T> {
@@ -27,6 +41,28 @@ impl<T> CoreThread<T> {
 /// deep. Only the pages that are used take memory.
 const STACK_BYTES: usize = 16 << 20;
 
-pub(crate) fn thread_builder(core: usize) -> std::thread::Builder {
-    std::thread::Builder::new().name(format!("core-{core}")).stack_size(STACK_BYTES)
+/// Spawns a thread that runs the future returned by `main` to completion. The thread is pinned to `cpu`, if
+/// set.
+pub fn start_core<F, T>(
+    io: Io,
+    core: usize,
+    cpu: Option<usize>,
+    seed: u64,
+    main: impl FnOnce(Runtime) -> F + Send + 'static,
+) -> std::io::Result<CoreThread<T>>
+where
+    F: Future<Output = T> + 'static,
+    T: Send + 'static,
+{
+    let (started_sender, started) = flume::bounded(1);
+    let builder = std::thread::Builder::new().name(format!("core-{core}")).stack_size(STACK_BYTES);
+    let handle = builder.spawn(move || {
+        if let Some(cpu) = cpu {
+            pin_thread(cpu);
+        }
+        let executor = Executor::install(io, cpu.is_some())?;
+        let _ = started_sender.send(());
+        Ok(backend::run(&executor, seed, main))
+    })?;
+    Ok(CoreThread { handle, started })
 }

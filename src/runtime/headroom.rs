@@ -8,15 +8,15 @@ use std::sync::RwLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::core_thread::Io;
 use crate::host::{FILES_FREE_MIN, probe_descriptors};
 use crate::{PlainError, helper};
 
-/// The core and four I/O threads on epoll. On io_uring, one blocking thread and the kernel's workers.
+/// The core and four I/O threads on epoll. On io_uring, two I/O threads, an idle thread of glommio and at
+/// least one of the kernel's workers.
 const THREADS_PER_CORE: usize = 5;
-/// The clock, access log, watchdog, helper and purger, and the progress reporter or the shutdown timer.
-const SHARED_THREADS: usize = 6;
-/// Three rings and an eventfd on io_uring (epoll needs one fewer), a WAL segment and a data file.
-const DESCRIPTORS_PER_CORE: usize = 6;
+/// The clock, access log, helper and purger, and the progress reporter or the shutdown timer.
+const SHARED_THREADS: usize = 5;
 
 const PROBE_STACK_BYTES: usize = 128 << 10;
 /// Bounds the wait for the kernel to release the probe's threads, which normally takes microseconds.
@@ -64,8 +64,14 @@ fn available_threads(wanted: usize) -> usize {
 }
 
 /// Checks that `cores` cores can open their descriptors. Call it after the listeners are bound.
-pub fn check_descriptors(cores: usize) -> Result<(), PlainError> {
-    let needed = cores * DESCRIPTORS_PER_CORE + FILES_FREE_MIN;
+pub fn check_descriptors(io: Io, cores: usize) -> Result<(), PlainError> {
+    let reactor_descriptors = match io {
+        // A ring and an eventfd, and glommio's three rings and eventfd.
+        Io::Ring(_) => 6,
+        Io::Epoll => 3,
+    };
+    // Each core also needs a WAL segment and a data file.
+    let needed = cores * (reactor_descriptors + 2) + FILES_FREE_MIN;
     probe_descriptors(needed).map_err(|(available, error)| {
         format!(
             "the server needs {needed} more file descriptors, but can open only {available}: {error}; \

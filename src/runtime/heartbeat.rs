@@ -1,6 +1,5 @@
-//! A core's heartbeat and housekeeping tick. The heartbeat is a local timer that wakes the core in case
-//! glommio went to sleep with a runnable task (a missed wakeup). Periodic tasks share the same ticks, so that
-//! they wake the core together. Ticks are less frequent while the core is idle.
+//! A core's heartbeat, which measures how long it has been idle, and its housekeeping tick. Periodic tasks
+//! share that tick, so that they wake the core together. Ticks are less frequent while the core is idle.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -10,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::{HOUSEKEEPING_INTERVAL, LocalFuture, allocator};
 
-/// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
+/// Heartbeat interval right after work, while the allocator's purger watches the heap. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
 /// to 3 ms on a VM whose host reclaims idle memory after a few seconds.
 pub(crate) const FAST_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,7 +22,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The heartbeat state of one core.
 pub(crate) struct Heartbeat {
     started: Instant,
-    /// The backend's timer.
+    /// The core's timer, which tests replace.
     sleep: fn(Duration) -> LocalFuture<()>,
     /// Heartbeats since the last work.
     idle_beats: Cell<u32>,
@@ -63,17 +62,12 @@ impl Heartbeat {
         }
     }
 
-    /// Runs the heartbeat for the lifetime of the core. Before each wait, calls `expect_within` with the time
-    /// after which the heartbeat counts as missed.
-    pub(crate) async fn run(self: Rc<Self>, expect_within: impl Fn(Duration), is_working: impl Fn() -> bool) {
+    /// Runs the heartbeat for the lifetime of the core.
+    pub(crate) async fn run(self: Rc<Self>) {
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
-            expect_within(interval * 2);
             self.wait_aligned(interval).await;
-            self.idle_beats.set(if is_working() { 0 } else { self.idle_beats.get().saturating_add(1) });
-            if self.idle_beats.get() == 0 {
-                allocator::expect_growth();
-            }
+            self.idle_beats.update(|beats| beats.saturating_add(1));
         }
     }
 
@@ -118,7 +112,7 @@ mod tests {
     use std::task::{Context, Wake};
 
     use super::*;
-    use crate::glommio::tests::on_core;
+    use crate::executor::tests::on_cores;
 
     struct WakeFlag(AtomicBool);
 
@@ -171,7 +165,7 @@ mod tests {
 
     #[test]
     fn peer_traffic_keeps_the_normal_tick_interval() {
-        let heartbeat = Heartbeat::new(crate::glommio::sleep);
+        let heartbeat = Heartbeat::new(crate::backend::sleep);
         for (before, after) in [(BEATS_UNTIL_IDLE, FAST_BEATS), (1, 1)] {
             heartbeat.idle_beats.set(before);
             heartbeat.record_peer_traffic();
@@ -181,8 +175,8 @@ mod tests {
 
     #[test]
     fn repeated_waits_register_one_waker() {
-        on_core(|_| async {
-            let heartbeat = Heartbeat::new(crate::glommio::sleep);
+        on_cores(|_| async {
+            let heartbeat = Heartbeat::new(crate::backend::sleep);
             for _ in 0..3 {
                 heartbeat.wait_aligned(Duration::from_millis(2)).await;
             }

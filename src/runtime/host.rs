@@ -4,7 +4,9 @@ use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::PathBuf;
 
-use crate::{ErrorContext, PlainError, locked_memory};
+use tidemark_ring::Unavailable;
+
+use crate::{PlainError, locked_memory};
 
 /// The resources available to the process.
 #[derive(Debug, Clone)]
@@ -100,53 +102,35 @@ pub(crate) fn pin_thread(cpu: usize) {
     }
 }
 
-/// Minimum locked memory that the executor requires, regardless of the number of cores.
+/// Minimum locked memory that glommio requires, regardless of the number of cores.
 pub(crate) const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
-
-/// The io_uring operations that the cores require.
-const REQUIRED_OPERATIONS: [(u8, &str); 9] = [
-    (io_uring::opcode::Nop::CODE, "nop"),
-    (io_uring::opcode::Read::CODE, "read"),
-    (io_uring::opcode::Write::CODE, "write"),
-    (io_uring::opcode::Fsync::CODE, "fsync"),
-    (io_uring::opcode::PollAdd::CODE, "poll"),
-    (io_uring::opcode::Timeout::CODE, "timeout"),
-    (io_uring::opcode::Accept::CODE, "accept"),
-    (io_uring::opcode::OpenAt::CODE, "openat"),
-    (io_uring::opcode::Statx::CODE, "statx"),
-];
 
 /// Checks that the host can run `cores` cores on io_uring. The error says what is missing and how to fix it.
 pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), PlainError> {
-    let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
-        Some(libc::EPERM) | Some(libc::EACCES) => "io_uring is not permitted for this process: set the \
-             sysctl kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's \
-             seccomp profile"
-            .to_owned(),
-        Some(libc::ENOSYS) => {
-            "io_uring is not available: Linux 5.11 or newer is required, and the seccomp profile \
-             must allow io_uring"
-                .to_owned()
-        }
-        Some(libc::ENOMEM) => format!(
-            "the locked memory limit of {} bytes is too low for io_uring: raise it with ulimit -l \
-             or LimitMEMLOCK=infinity",
-            host.memlock_bytes
-        ),
-        _ => format!("failed to set up io_uring: {error}"),
+    const MINIMUM: &str = "Linux 5.11 or newer is required";
+    // glommio panics if it cannot create the small ring with which it probes the kernel.
+    let locked_bytes = locked_memory::small_ring_bytes(locked_memory::page_bytes());
+    tidemark_ring::probe(locked_bytes).map_err(|reason| match reason {
+        Unavailable::Setup(error) => match error.raw_os_error() {
+            Some(libc::EPERM | libc::EACCES) => "io_uring is not permitted for this process: set the sysctl \
+                 kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's seccomp \
+                 profile"
+                .to_owned(),
+            Some(libc::ENOSYS) => {
+                format!("io_uring is not available: {MINIMUM}, and the seccomp profile must allow io_uring")
+            }
+            Some(libc::ENOMEM) => format!(
+                "the locked memory limit of {} bytes is too low for io_uring: raise it with ulimit -l \
+                 or LimitMEMLOCK=infinity",
+                host.memlock_bytes
+            ),
+            _ => format!("failed to set up io_uring: {error}"),
+        },
+        Unavailable::Probe(error) => format!("failed to probe io_uring operations: {error}; {MINIMUM}"),
+        Unavailable::Submit(error) => format!("failed to submit to io_uring: {error}"),
+        Unavailable::Operation(name) => format!("io_uring does not support {name:?}: {MINIMUM}"),
+        Unavailable::TooOld => format!("this kernel's io_uring is too old: {MINIMUM}"),
     })?;
-    let mut probe = io_uring::Probe::new();
-    ring.submitter().register_probe(&mut probe).map_err(|error| {
-        format!("failed to probe io_uring operations: {error}; Linux 5.11 or newer is required")
-    })?;
-    if let Some((_, name)) = REQUIRED_OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
-        return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required").into());
-    }
-    // Linux 5.11 added this feature. Earlier kernels list the operations, but are not supported.
-    if !ring.params().is_feature_ext_arg() {
-        return Err("this kernel's io_uring is too old: Linux 5.11 or newer is required".into());
-    }
-    ring.submit().context("failed to submit to io_uring")?;
     let needed = (host.memlock_bytes_per_core * cores as u64).max(MEMLOCK_BYTES_MIN);
     if host.memlock_bytes < needed {
         return Err(format!(

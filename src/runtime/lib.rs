@@ -1,8 +1,8 @@
 //! The runtime abstraction: tasks, time, randomness and communication between cores.
 //!
-//! A [`Runtime`] is a cheaply cloneable handle to one core. There are two production implementations with
-//! threads: [`glommio`] on io_uring, and the [`epoll`] fallback. `sim` is the simulated one, with a
-//! single thread, virtual time, and a task order determined by a seed.
+//! A [`Runtime`] is a cheaply cloneable handle to one core. In production, a core is a thread on io_uring
+//! or epoll ([`core_thread`]). `sim` runs all cores on a single thread, with virtual time and a task order
+//! determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
 //! Cores share mutable state through [`SharedAtomics`] and [`SharedSlots`].
@@ -14,11 +14,11 @@
 //! network protocols. To the scheduler, a query is only a task with a [`Priority`].
 
 pub mod allocator;
+mod backend;
 mod clock;
 pub mod core_thread;
 mod cpu_yielder;
-pub mod epoll;
-pub mod glommio;
+mod executor;
 pub mod headroom;
 #[cfg(feature = "sim")]
 pub mod heap;
@@ -95,8 +95,6 @@ pub trait RuntimeBackend {
     fn spawn_transport(&self, priority: Priority, task: LocalFuture<()>) {
         self.spawn(priority, task);
     }
-    /// See [`Runtime::mark_idle`].
-    fn mark_idle(&self) {}
     /// See [`Runtime::is_long_query`].
     fn is_long_query(&self) -> bool {
         false
@@ -159,12 +157,6 @@ impl Runtime {
     /// time to arrive, and another node on the same machine may need the CPU.
     pub fn spawn_transport(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
         self.0.spawn_transport(priority, Box::pin(task));
-    }
-
-    /// Signals that the running task has finished responding to another node. If the core has no other
-    /// queries, it sleeps immediately, which frees the CPU for a requesting node on the same machine.
-    pub fn mark_idle(&self) {
-        self.0.mark_idle();
     }
 
     /// Returns whether the running task belongs to a long query. If so, the query's tasks on other cores

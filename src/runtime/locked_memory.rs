@@ -1,17 +1,17 @@
-//! Divides a core's share of the locked memory limit between its io_uring rings and their read buffers.
+//! The locked memory that a core needs on io_uring.
 //!
 //! The kernel counts locked memory in pages, which on arm64 have 4, 16 or 64 KiB. A core must stay within its
 //! share, or the cores that start later cannot create their rings.
 
-/// glommio creates three rings per core. It registers the same read buffers with each, so they count thrice.
-const RINGS: usize = 3;
+use tidemark_ring::{COMPLETION_QUEUE_BYTES, SUBMISSION_QUEUE_BYTES};
 
-/// The size of a ring's submission queue and of its completion queue, at glommio's depth of 128.
-const QUEUE_BYTES: usize = 8 << 10;
+/// glommio creates three rings per core, although it never uses them. Each has two queues of one page, and
+/// registers the same buffer.
+const GLOMMIO_RINGS: usize = 3;
+const GLOMMIO_BUFFER_BYTES: usize = 64 << 10;
 
-/// Limits on the size of a core's registered read buffers. Reads that do not fit use ordinary memory.
-pub(crate) const IO_MEMORY_BYTES: usize = 4 << 20;
-pub(crate) const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
+/// The share is rounded up to a figure that is easy to configure.
+const ROUNDING_BYTES: usize = 128 << 10;
 
 /// Returns the kernel's page size.
 pub(crate) fn page_bytes() -> usize {
@@ -19,21 +19,16 @@ pub(crate) fn page_bytes() -> usize {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
-/// Returns the locked memory that a core needs in addition to its read buffers, rounded up. Each ring has two
-/// queues, and locks one more page if the buffers do not start at a page boundary.
-fn overhead_bytes(page_bytes: usize) -> usize {
-    (RINGS * (2 * QUEUE_BYTES.max(page_bytes) + page_bytes)).next_multiple_of(64 << 10)
+/// Returns the locked memory of the smallest ring.
+pub(crate) fn small_ring_bytes(page_bytes: usize) -> usize {
+    2 * page_bytes
 }
 
 /// Returns the smallest share with which a core can start.
 pub(crate) fn share_bytes_min(page_bytes: usize) -> usize {
-    overhead_bytes(page_bytes) + RINGS * IO_MEMORY_BYTES_MIN
-}
-
-/// Returns the size of the read buffers that fit in a core's share.
-pub(crate) fn io_memory_bytes(share_bytes: usize, page_bytes: usize) -> usize {
-    let pages = share_bytes.saturating_sub(overhead_bytes(page_bytes)) / RINGS / page_bytes;
-    (pages * page_bytes).clamp(IO_MEMORY_BYTES_MIN, IO_MEMORY_BYTES)
+    let ring_bytes = SUBMISSION_QUEUE_BYTES.max(page_bytes) + COMPLETION_QUEUE_BYTES.max(page_bytes);
+    let glommio_bytes = GLOMMIO_RINGS * (small_ring_bytes(page_bytes) + GLOMMIO_BUFFER_BYTES);
+    (ring_bytes + glommio_bytes).next_multiple_of(ROUNDING_BYTES)
 }
 
 #[cfg(test)]
@@ -41,16 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn core_stays_within_its_share_at_every_page_size() {
-        for (page, ring_pages, share_min) in
-            [(4 << 10, 4, 256 << 10), (16 << 10, 2, 384 << 10), (64 << 10, 2, 768 << 10)]
-        {
-            assert_eq!(share_bytes_min(page), share_min);
-            for share in (share_min..16 << 20).step_by(10_007) {
-                let buffer_pages = io_memory_bytes(share, page).div_ceil(page) + 1;
-                assert!(RINGS * (ring_pages + buffer_pages) <= share / page, "{share} in pages of {page}");
-            }
-            assert_eq!(io_memory_bytes(usize::MAX, page), IO_MEMORY_BYTES);
-        }
+    fn shares_are_those_that_the_manual_states() {
+        assert_eq!([4, 16, 64].map(|page_kib| share_bytes_min(page_kib << 10) >> 10), [256, 384, 768]);
     }
 }

@@ -1,4 +1,4 @@
-//! The scheduling parameters that both production backends use.
+//! The parameters of a core's scheduling.
 
 use std::time::Duration;
 
@@ -15,18 +15,14 @@ pub(crate) const QUERY_SLICE: Duration = Duration::from_micros(100);
 /// busy cores dominated write and query latency.
 pub(crate) const DEFAULT_SLICE: Duration = Duration::from_micros(500);
 
-/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
-/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
+/// An idle core may spin for this long before it sleeps, which cuts the latency of a message between busy
+/// cores from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
 pub(crate) const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
 
 /// Time for a client on the same machine to wake up, read a response, and send its next query.
 pub(crate) const SPIN_TIME: Duration = Duration::from_micros(100);
 
 /// Returns a queue's CPU shares, which apply when all queues are busy, and its maximum time slice.
-///
-/// When a queue becomes active, glommio uses the shortest slice among the waiting queues and ignores the
-/// running one. No slice may therefore be much longer than the others. With 2 ms for `Control`, every queue
-/// got 2 ms slices whenever a `Control` task became ready during a slice.
 ///
 /// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query (one that has
 /// run for more than 8 ms) gets one seventh of the time, the same as background work. With 400 shares it got

@@ -14,19 +14,10 @@ const LAYERS: [&[&str]; 8] = [
     &["node"],
 ];
 
-/// The paths that may use glommio: the production implementations of the disk, socket and runtime traits.
-const GLOMMIO_USERS: [&str; 4] = [
-    "engine/src/disk/buffer.rs",
-    "engine/src/disk/uring",
-    "net/src/socket/system/uring.rs",
-    "src/runtime/glommio/",
-];
-
 /// The paths that may use locks and atomics: code that does not run on a core, or that implements
 /// communication between cores.
-const LOCK_USERS: [&str; 8] = [
+const LOCK_USERS: [&str; 7] = [
     "engine/src/disk/gate.rs",
-    "engine/src/task/relay.rs",
     "src/memory/query/",
     "src/runtime/",
     "src/shell/",
@@ -104,11 +95,11 @@ fn lower_crates_use_only_the_listed_ones() {
             assert!(allowed.contains(&used), "{path} must not depend on tidemark-{used}");
         }
     };
-    for leaf in ["src/calendar", "src/cli", "src/memory", "src/model", "src/trust"] {
+    for leaf in ["src/calendar", "src/cli", "src/memory", "src/model", "src/ring", "src/trust"] {
         check(leaf, &[]);
     }
-    check("engine", &["calendar", "memory", "model"]);
-    check("net", &["memory"]);
+    check("engine", &["calendar", "memory", "model", "ring"]);
+    check("net", &["memory", "ring"]);
     // None of these reaches the storage engine.
     check("src/influxql", &["calendar"]);
     check("src/line_protocol", &["model"]);
@@ -117,17 +108,12 @@ fn lower_crates_use_only_the_listed_ones() {
 }
 
 #[test]
-fn glommio_is_used_only_behind_the_io_traits() {
-    let mut violations = Vec::new();
-    for (path, code) in product_files(&PRODUCT) {
-        // The runtime crate has a module with the same name as the library.
-        let is_own_module = code.contains("runtime::{glommio") || code.contains("runtime::glommio;");
-        let uses_glommio = code.replace("runtime::glommio", "").contains("glommio::");
-        if uses_glommio && !is_own_module && !GLOMMIO_USERS.iter().any(|prefix| path.starts_with(prefix)) {
-            violations.push(path);
-        }
-    }
+fn glommio_only_schedules() {
+    let words = ["use glommio", "glommio::executor", "glommio::spawn"];
+    let violations = occurrences(&PRODUCT, &words, &["src/runtime/executor/glommio.rs"]);
     assert_none(&violations, "use the disk, socket and runtime traits instead of glommio");
+    let words = ["glommio::io", "glommio::net", "glommio::timer", "spawn_blocking", "Latency::Matters"];
+    assert_none(&occurrences(&PRODUCT, &words, &[]), "this would make glommio enter its own rings");
 }
 
 #[test]
@@ -136,7 +122,7 @@ fn engine_reads_no_clock_and_spawns_no_task() {
     let violations = occurrences(
         &["engine/src/"],
         &words,
-        &["engine/src/disk/threaded/", "engine/src/disk/write_lock.rs"],
+        &["engine/src/disk/io_threads.rs", "engine/src/disk/direct/", "engine/src/disk/write_lock.rs"],
     );
     assert_none(&violations, "the engine's caller provides time and tasks");
 }

@@ -9,9 +9,10 @@
 //! Paths are relative to the disk's root and use `/`.
 
 pub mod blocking;
-mod buffer;
+pub mod direct;
 pub mod file_system;
 mod gate;
+pub mod io_threads;
 pub(crate) mod memory;
 mod operation;
 mod overlay;
@@ -21,21 +22,15 @@ pub mod reserve;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod spares;
-mod sysfs;
 pub mod system;
-pub mod threaded;
-pub mod uring;
 mod write_lock;
 
 use crate::error::Result;
 
-pub use buffer::AlignedBuffer;
 pub use operation::Operation;
 pub(crate) use removal::ignore_failed_removal;
 pub use removal::{RemovalOutcome, remove_engine_files};
-
-/// Alignment of buffers, offsets and lengths of writes.
-pub const BLOCK_BYTES: usize = 4096;
+pub use tidemark_ring::{AlignedBuffer, BLOCK_BYTES};
 
 /// The size at which a small journal is compacted in any case.
 const NEARLY_FULL_BYTES: u64 = 1 << 20;
@@ -123,7 +118,7 @@ pub trait Disk: Clone + 'static {
 pub trait DiskFile: 'static {
     /// Reads `length` bytes at `offset`. Returns fewer only at the end of the file.
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>>;
-    /// Writes the whole buffer and returns it for reuse. The buffer may lose its spare capacity.
+    /// Writes the whole buffer and returns it for reuse.
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer>;
     async fn sync(&self) -> Result<()>;
     /// Returns the current length in bytes.

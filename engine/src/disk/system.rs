@@ -1,14 +1,13 @@
-//! The production disk. It selects its backend at run time, so that the engine is compiled only once, and
-//! lets handles with a [`Claim`] use the [reserve](super::reserve).
+//! The production disk: a [`DirectDisk`] whose handles with a [`Claim`] may use the
+//! [reserve](super::reserve).
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use super::direct::{DirectDisk, DirectFile};
 use super::reserve::{Reserves, allocate_ahead};
 use super::spares::SpareKind;
-use super::threaded::{IoThreads, ThreadedDisk, ThreadedFile};
-use super::uring::{UringDisk, UringFile};
 use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode, Operation};
 use crate::error::{Error, Result};
 
@@ -28,37 +27,21 @@ pub struct SystemDisk {
 }
 
 struct Shared {
-    backend: Backend<UringDisk, ThreadedDisk>,
+    direct: DirectDisk,
     root: PathBuf,
     reserves: Reserves,
 }
 
 /// An open file of a [`SystemDisk`].
 pub struct SystemFile {
-    backend: Backend<UringFile, ThreadedFile>,
+    direct: DirectFile,
     disk: SystemDisk,
     /// The path, if the file was opened with a claim.
     claimed_path: Option<Box<str>>,
 }
 
-enum Backend<U, T> {
-    Uring(U),
-    Threaded(T),
-}
-
-/// Calls a method of the backend and awaits it.
-macro_rules! forward {
-    ($backend:expr, $method:ident($($argument:expr),*)) => {
-        match $backend {
-            Backend::Uring(backend) => backend.$method($($argument),*).await,
-            Backend::Threaded(backend) => backend.$method($($argument),*).await,
-        }
-    };
-}
-
 impl SystemDisk {
-    /// Creates a disk rooted at an existing directory. It uses this core's [`IoThreads`] if there are any,
-    /// and io_uring otherwise.
+    /// Creates a disk rooted at an existing directory. Call it on a core.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self::with_reserves(root, Reserves::default())
     }
@@ -66,11 +49,8 @@ impl SystemDisk {
     /// Like [`SystemDisk::new`], for a directory that `reserves` were created for.
     pub fn with_reserves(root: impl Into<PathBuf>, reserves: Reserves) -> Self {
         let root: PathBuf = root.into();
-        let backend = match IoThreads::current() {
-            Some(threads) => Backend::Threaded(ThreadedDisk::new(root.clone(), threads)),
-            None => Backend::Uring(UringDisk::new(root.clone())),
-        };
-        Self { shared: Rc::new(Shared { backend, root, reserves }), claim: None }
+        let direct = DirectDisk::new(root.clone());
+        Self { shared: Rc::new(Shared { direct, root, reserves }), claim: None }
     }
 
     async fn run_blocking<T: Send + 'static>(
@@ -79,10 +59,7 @@ impl SystemDisk {
         call: impl FnOnce(&Reserves, &Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reserves, path) = (self.shared.reserves.clone(), self.shared.root.join(path.trim_matches('/')));
-        forward!(
-            &self.shared.backend,
-            run_blocking(Operation::FreeBytes, &path, move |path| call(&reserves, path))
-        )
+        self.shared.direct.run_blocking(Operation::FreeBytes, &path, move |path| call(&reserves, path)).await
     }
 
     /// Returns whether a statement or the node itself fails if this handle finds no space.
@@ -146,43 +123,40 @@ impl Disk for SystemDisk {
         if mode == OpenMode::WriteDurable {
             self.use_spare(path, SpareKind::File).await;
         }
-        let open = async || match &self.shared.backend {
-            Backend::Uring(disk) => disk.open(path, mode).await.map(Backend::Uring),
-            Backend::Threaded(disk) => disk.open(path, mode).await.map(Backend::Threaded),
-        };
-        let backend = match mode {
+        let open = async || self.shared.direct.open(path, mode).await;
+        let direct = match mode {
             OpenMode::Read => open().await?,
             OpenMode::Write | OpenMode::WriteDurable => self.with_space(path, 0, open).await?,
         };
         if mode == OpenMode::WriteDurable {
             self.allocate_log_ahead(path).await;
         }
-        Ok(SystemFile { backend, disk: self.clone(), claimed_path: self.claim.map(|_| path.into()) })
+        Ok(SystemFile { direct, disk: self.clone(), claimed_path: self.claim.map(|_| path.into()) })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        self.with_space(to, 0, async || forward!(&self.shared.backend, rename(from, to))).await
+        self.with_space(to, 0, async || self.shared.direct.rename(from, to).await).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
-        forward!(&self.shared.backend, remove_file(path))
+        self.shared.direct.remove_file(path).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        forward!(&self.shared.backend, remove_dir(path))
+        self.shared.direct.remove_dir(path).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         self.use_spare(path, SpareKind::Directory).await;
-        self.with_space(path, 0, async || forward!(&self.shared.backend, create_dir_all(path))).await
+        self.with_space(path, 0, async || self.shared.direct.create_dir_all(path).await).await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        forward!(&self.shared.backend, sync_dir(path))
+        self.shared.direct.sync_dir(path).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        forward!(&self.shared.backend, list(path))
+        self.shared.direct.list(path).await
     }
 
     async fn free_bytes(&self) -> Result<u64> {
@@ -214,7 +188,7 @@ impl SystemFile {
         let write = async || {
             let mut copy = AlignedBuffer::with_capacity(bytes.len());
             copy.extend_from_slice(bytes);
-            forward!(&self.backend, write_at(offset, copy))
+            self.direct.write_at(offset, copy).await
         };
         self.disk.with_space(path, bytes.len() as u64, write).await?;
         if offset % LOG_AHEAD_BYTES + bytes.len() as u64 >= LOG_AHEAD_BYTES {
@@ -226,32 +200,32 @@ impl SystemFile {
 
 impl DiskFile for SystemFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        forward!(&self.backend, read_at(offset, length))
+        self.direct.read_at(offset, length).await
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
         let Some(path) = &self.claimed_path else {
             self.disk.wait_for_turn().await;
-            return forward!(&self.backend, write_at(offset, buffer));
+            return self.direct.write_at(offset, buffer).await;
         };
         Box::pin(self.write_with_claim(path, offset, buffer.as_slice())).await?;
         Ok(buffer)
     }
 
     async fn sync(&self) -> Result<()> {
-        forward!(&self.backend, sync())
+        self.direct.sync().await
     }
 
     async fn length(&self) -> Result<u64> {
-        forward!(&self.backend, length())
+        self.direct.length().await
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        forward!(&self.backend, truncate(length))
+        self.direct.truncate(length).await
     }
 
     async fn close(self) -> Result<()> {
-        forward!(self.backend, close())
+        self.direct.close().await
     }
 }
 
@@ -262,6 +236,7 @@ mod tests {
     use futures_lite::future::{block_on, or, pending, poll_once, yield_now, zip};
 
     use super::*;
+    use crate::disk::io_threads::IoThreads;
     use crate::disk::reserve::FILE_NAME;
 
     const FULL: Result<()> = Err(Error::DiskFull { free_bytes: 0 });

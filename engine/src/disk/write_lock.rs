@@ -11,7 +11,7 @@ use crate::error::Result;
 
 /// How long opening a file for writing waits for a previous writer's lock, and how often it retries.
 const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-pub(super) const WRITE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+const WRITE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Waits until no write through another descriptor can still reach this file.
 ///

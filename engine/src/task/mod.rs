@@ -4,16 +4,13 @@
 //! * [`sort`] sorts, merges and drops long lists within such a budget.
 //! * [`notify`] has a broadcast signal and an async mutex.
 //! * [`join`] runs several futures concurrently within one task.
-//! * [`relayed`] limits the references to a task's waker.
 
 pub mod join;
 pub mod notify;
-mod relay;
 pub mod sort;
 pub mod yield_budget;
 
 pub use join::join_all;
 pub use notify::{LocalMutex, LocalMutexGuard, Signal};
-pub use relay::relayed;
 pub use sort::{drop_gradually, sorted, union};
 pub use yield_budget::{YieldBudget, set_preemption_check};

@@ -7,7 +7,7 @@ use futures_lite::future::{block_on, or, zip};
 use super::*;
 use crate::data::ShardGroupId;
 use crate::disk::sim::{SimDisk, SimOptions, StopMode};
-use crate::disk::{BLOCK_BYTES, uring};
+use crate::disk::{BLOCK_BYTES, direct};
 use crate::error::Error;
 
 const GROUP: ShardGroupId = ShardGroupId(7);
@@ -361,7 +361,7 @@ fn unknown_entry_kind_fails_replay() {
 
 #[test]
 fn groups_are_replayed_and_released_on_a_real_disk() {
-    uring::tests::on_disk(|disk| async move {
+    direct::tests::on_disks(async |disk| {
         for is_zeroed in [true, false] {
             for session in 0..2u64 {
                 let mut replay = WalReplay::open(disk.clone(), 5, options()).await.unwrap();

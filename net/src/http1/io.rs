@@ -1,9 +1,5 @@
 //! Adapts a futures stream to hyper's I/O traits.
 //!
-//! hyper provides read buffers that may be uninitialized. [`Stream::read_now`] lets the kernel fill them
-//! directly. `poll_read` needs initialized memory, and gets a buffer on the stack. Zeroing hyper's would
-//! cost more than the copy, because the buffers of many connections do not fit in the CPU's cache.
-//!
 //! A *probe* is one byte of the response that is sent early. If the client has closed its socket, the probe
 //! triggers a TCP reset, which reveals the disconnect.
 
@@ -21,13 +17,8 @@ use super::request_target::{QueryTail, RequestLine};
 use crate::budget::SCRATCH_BYTES;
 use crate::socket::Stream;
 
-/// Maximum bytes of one `poll_read` call.
-const POLLED_BYTES_MAX: usize = 8 << 10;
-
 pub(super) struct HyperIo<S> {
     stream: S,
-    /// The last read found no data or was answered, so the next skips `read_now`, which would probably fail.
-    is_waiting: bool,
     /// State of an accepted connection. `None` for an outgoing one.
     connection: Option<Rc<Connection>>,
     request_line: RequestLine,
@@ -55,7 +46,6 @@ impl<S: Stream> HyperIo<S> {
         let (request_line, buffered) = Default::default();
         Self {
             stream,
-            is_waiting: false,
             connection: None,
             request_line,
             buffered,
@@ -133,9 +123,7 @@ impl<S: Stream> HyperIo<S> {
     fn peek(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.peeked.is_none() {
             let mut byte = [0];
-            self.is_waiting = true;
             let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut byte));
-            self.is_waiting = false;
             self.peeked = matches!(read, Ok(1)).then_some(byte[0]);
         }
         Poll::Ready(())
@@ -191,27 +179,15 @@ impl<S: Stream> HyperIo<S> {
         if !self.buffered.is_empty() {
             return Poll::Ready(Ok(self.read_buffered(memory)));
         }
-        let immediate = match self.peeked.take_if(|_| !memory.is_empty()) {
+        let mut count = match self.peeked.take_if(|_| !memory.is_empty()) {
             Some(byte) => {
                 memory[0].write(byte);
-                Some(Ok(1))
+                1
             }
-            None if self.is_waiting => None,
-            None => self.stream.read_now(memory),
-        };
-        let mut count = match immediate {
-            Some(count) => count?,
-            None => {
-                let buffer = &mut [0; POLLED_BYTES_MAX][..memory.len().min(POLLED_BYTES_MAX)];
-                self.is_waiting = true;
-                let count = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-                self.is_waiting = false;
-                memory[..count].write_copy_of_slice(&buffer[..count]);
-                count
-            }
+            None => ready!(self.stream.poll_fill(cx, memory))?,
         };
         assert!(count <= memory.len(), "BUG: a stream read more than the buffer holds");
-        // SAFETY: `count` bytes were initialized, either above or by `read_now`.
+        // SAFETY: `count` bytes were initialized, either above or by the stream.
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
         if let Some(encoded) = self.on_read(read).filter(|_| count > 0) {
             if encoded.is_empty() {
@@ -275,7 +251,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        (self.is_flushed, self.is_waiting) = (false, true);
+        self.is_flushed = false;
         let written = match self.skip_output(buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),

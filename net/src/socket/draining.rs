@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 
-use super::{Peer, Stream};
+use super::{Peer, Stream, fill_by_copying};
 
 /// Discards all output after the first write error. [`Stream::is_broken`] then returns true.
 pub struct DrainingStream<S> {
@@ -48,8 +48,11 @@ impl<S: Stream> Stream for DrainingStream<S> {
         self.stream.peer()
     }
 
-    fn read_now(&mut self, memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
-        if self.peeked.is_some() { None } else { self.stream.read_now(memory) }
+    fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
+        match self.peeked {
+            Some(_) => fill_by_copying(self, cx, memory),
+            None => self.stream.poll_fill(cx, memory),
+        }
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -8,7 +8,7 @@ use std::future::Future;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::{fmt, io};
 
 use futures_lite::{AsyncRead, AsyncWrite};
@@ -26,11 +26,10 @@ pub mod udp;
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     fn peer(&self) -> Peer;
 
-    /// Reads available bytes into possibly uninitialized memory, without waiting. `Some(Ok(n))` guarantees
-    /// that the first `n` bytes are initialized, and 0 means the end of the stream. On `None`, use
-    /// [`AsyncRead::poll_read`].
-    fn read_now(&mut self, _memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
-        None
+    /// Like [`AsyncRead::poll_read`], for memory that may be uninitialized. `Ok(n)` guarantees that the first
+    /// `n` bytes are initialized.
+    fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
+        fill_by_copying(self, cx, memory)
     }
 
     /// Waits for input, its end or an error, without needing a buffer. The next read may still have to wait.
@@ -53,6 +52,20 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     }
 }
 
+/// Implements [`Stream::poll_fill`] with a buffer on the stack. Zeroing the caller's memory would cost more
+/// than the copy, because the buffers of many connections do not fit in the CPU's cache.
+fn fill_by_copying<S: AsyncRead + Unpin + ?Sized>(
+    stream: &mut S,
+    cx: &mut Context<'_>,
+    memory: &mut [MaybeUninit<u8>],
+) -> Poll<io::Result<usize>> {
+    const COPY_BYTES_MAX: usize = 8 << 10;
+    let buffer = &mut [0; COPY_BYTES_MAX][..memory.len().min(COPY_BYTES_MAX)];
+    let count = ready!(Pin::new(stream).poll_read(cx, buffer))?;
+    memory[..count].write_copy_of_slice(&buffer[..count]);
+    Poll::Ready(Ok(count))
+}
+
 /// A type-erased stream. Dynamic dispatch is negligible next to a system call.
 pub type BoxStream = Box<dyn Stream>;
 
@@ -61,8 +74,8 @@ impl Stream for BoxStream {
         (**self).peer()
     }
 
-    fn read_now(&mut self, memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
-        (**self).read_now(memory)
+    fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
+        (**self).poll_fill(cx, memory)
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

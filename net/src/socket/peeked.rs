@@ -1,12 +1,13 @@
 //! A stream whose first bytes can be inspected without consuming them.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use super::{BoxStream, Peer, Stream};
+use super::{BoxStream, Peer, Stream, fill_by_copying};
 
 /// Replays the peeked bytes, then reads from the underlying stream.
 pub struct PeekedStream {
@@ -37,6 +38,13 @@ impl PeekedStream {
 impl Stream for PeekedStream {
     fn peer(&self) -> Peer {
         self.stream.peer()
+    }
+
+    fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
+        match self.peeked() {
+            [] => self.stream.poll_fill(cx, memory),
+            _ => fill_by_copying(self, cx, memory),
+        }
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

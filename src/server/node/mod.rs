@@ -265,7 +265,6 @@ impl Node<'_> {
         let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
         let entry = |main: CoreMain| -> CoreEntry { Box::new(|runtime| Box::pin(main.run(runtime))) };
         let entries = core_mains.into_iter().map(entry);
-        headroom::check_descriptors(cores)?;
         let threads = self.io.start_cores(config, self.host, &self.resources.cpus, entries)?;
 
         let is_any_serving = Cell::new(false);

@@ -4,7 +4,7 @@
 
 use std::cell::RefCell;
 use std::future::{pending, ready};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,6 @@ const INITIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the reason is checked afterwards.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How often the socket is checked for a connection.
-const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Enough for probes and operators. Further connections are closed.
 const CONNECTIONS_MAX: usize = 32;
@@ -57,10 +54,6 @@ pub(super) async fn serve<T>(
     let budget = Budget::new(MEMORY_BYTES, u64::MAX);
     let server = Rc::new((Connections::new(budget, move || clock.monotonic_ms()), address, waiting_for));
     loop {
-        // An accept that is pending in io_uring would outlive this future, and swallow the next connection.
-        while !has_connection(socket) {
-            runtime.sleep(ACCEPT_INTERVAL).await;
-        }
         let accepted = match listener.accept().await {
             Ok(accepted) if Rc::strong_count(&server) <= CONNECTIONS_MAX => accepted,
             refused => {
@@ -85,10 +78,4 @@ pub(super) async fn serve<T>(
             task_runtime.timeout(CONNECTION_TIMEOUT, served).await;
         });
     }
-}
-
-fn has_connection(socket: &OwnedFd) -> bool {
-    let mut request = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    // SAFETY: `request` is one valid entry, and the call does not block.
-    unsafe { libc::poll(&raw mut request, 1, 0) > 0 }
 }

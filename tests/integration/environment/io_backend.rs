@@ -75,11 +75,11 @@ fn setting_selects_the_backend() {
 
 #[test]
 fn both_backends_work_without_direct_io() {
-    // glommio sets the flag after it has opened the file.
-    check_serves("io_uring", |command| Filter::status_flags(libc::O_DIRECT, libc::EINVAL).apply_to(command));
-    check_serves("epoll", |command| {
-        Filter::argument(libc::SYS_openat, 2, libc::O_DIRECT as u32, libc::EINVAL).apply_to(command);
-    });
+    for io in ["io_uring", "epoll"] {
+        check_serves(io, |command| {
+            Filter::argument(libc::SYS_openat, 2, libc::O_DIRECT as u32, libc::EINVAL).apply_to(command);
+        });
+    }
 }
 
 /// Linux reports iowait only for the whole machine, so this test checks the call in which the cores sleep.

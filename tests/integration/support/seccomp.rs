@@ -32,20 +32,6 @@ impl Filter {
         )
     }
 
-    /// Fails `fcntl(F_SETFL)` with one of `flags`. Other commands leave their third argument undefined.
-    pub fn status_flags(flags: i32, errno: i32) -> Self {
-        Self::new(
-            errno,
-            &[
-                (BPF_JMP | BPF_JEQ, libc::SYS_fcntl as u32, 0, 5),
-                load_argument(1),
-                (BPF_JMP | BPF_JEQ, libc::F_SETFL as u32, 0, 3),
-                load_argument(2),
-                (BPF_JMP | BPF_JSET, flags as u32, 0, 1),
-            ],
-        )
-    }
-
     /// `checks` start with the call's number loaded. They fall through to fail it, or jump one instruction
     /// further to allow it.
     fn new(errno: i32, checks: &[(u32, u32, u8, u8)]) -> Self {

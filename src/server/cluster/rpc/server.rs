@@ -203,7 +203,6 @@ impl Server {
             return responder.end();
         }
         let handler = self.service.serve(from, method, body, Box::new(StreamResponder(responder.sender())));
-        let runtime = self.handshaker.runtime.clone();
         self.handshaker.runtime.spawn(method.priority(), async move {
             let handler = async {
                 handler.await;
@@ -224,9 +223,6 @@ impl Server {
                 responder.end();
             }
             drop(memory);
-            if method.priority() == Priority::Query {
-                runtime.mark_idle();
-            }
         });
     }
 }

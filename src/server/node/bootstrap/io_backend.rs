@@ -3,11 +3,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidemark_config::Config;
-use tidemark_runtime::PlainError;
-use tidemark_runtime::core_thread::CoreThread;
-use tidemark_runtime::glommio;
+use tidemark_runtime::core_thread::{CoreThread, Features, Io, start_core};
 use tidemark_runtime::host::{self, Host};
-use tidemark_runtime::{LocalFuture, Runtime, epoll};
+use tidemark_runtime::{LocalFuture, PlainError, Runtime, headroom};
 
 /// Creates a core's main task on that core.
 pub(crate) type CoreEntry = Box<dyn FnOnce(Runtime) -> LocalFuture<()> + Send>;
@@ -79,7 +77,11 @@ impl IoBackend {
         host: &Host,
         cpus: &[Option<usize>],
     ) -> Result<Vec<(CoreThread<()>, flume::Sender<CoreEntry>)>, PlainError> {
-        let memlock = host.memlock_bytes as usize / cpus.len();
+        let io = match self {
+            Self::IoUring => Io::Ring(Features::Deferred),
+            Self::Epoll => Io::Epoll,
+        };
+        headroom::check_descriptors(io, cpus.len())?;
         let spawn = |(core, &cpu)| {
             let (sender, receiver) = flume::bounded::<CoreEntry>(1);
             let main = move |runtime| async move {
@@ -87,11 +89,7 @@ impl IoBackend {
                     entry(runtime).await;
                 }
             };
-            let thread = match self {
-                Self::IoUring => glommio::start_core(core, cpu, memlock, seed(core), main),
-                Self::Epoll => epoll::start_core(core, cpu, seed(core), main),
-            };
-            (core, thread, sender)
+            (core, start_core(io, core, cpu, seed(core), main), sender)
         };
         let spawned: Vec<_> = cpus.iter().enumerate().map(spawn).collect();
         let started = spawned.into_iter().map(|(core, thread, sender)| {

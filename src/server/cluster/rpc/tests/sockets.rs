@@ -5,11 +5,11 @@ use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use tidemark_net::socket::system::{SocketConnector, SocketListener, bind_tcp, local_address};
-use tidemark_runtime::glommio::start_core;
+use tidemark_runtime::core_thread::{Features, Io, start_core};
 
 use super::*;
 
-const IO_MEMORY_BYTES: usize = 4 << 20;
+const IO: Io = Io::Ring(Features::Deferred);
 const WRITES: usize = 200;
 /// Long, because the machine may be busy with other tests.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,10 +89,8 @@ fn writes_complete_while_scans_saturate_bulk_connection() {
     let socket = bind_tcp(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = local_address(&socket).unwrap();
     let (stop, stopped) = flume::bounded::<()>(0);
-    let serving =
-        start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| serve(runtime, socket, stopped)).unwrap();
-    let client =
-        start_core(1, None, IO_MEMORY_BYTES, 2, move |runtime| run_client(runtime, address)).unwrap();
+    let serving = start_core(IO, 0, None, 1, move |runtime| serve(runtime, socket, stopped)).unwrap();
+    let client = start_core(IO, 1, None, 2, move |runtime| run_client(runtime, address)).unwrap();
     let (latencies, scanned) = client.join().unwrap();
     drop(stop);
     serving.join().unwrap();

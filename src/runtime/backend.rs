@@ -1,42 +1,46 @@
-//! The epoll backend, for hosts on which io_uring is unavailable.
-//!
-//! It has the same queues, shares and time slices as the io_uring backend. It needs none of that backend's
-//! timers against missed wakeups.
-
-mod executor;
-mod inbox;
-mod queues;
-#[cfg(test)]
-mod tests;
-mod timers;
+//! The production [`RuntimeBackend`], on top of a core's executor.
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use tidemark_engine::task::yield_budget::set_preemption_check;
 
-use self::executor::Executor;
-use crate::core_thread::{CoreThread, thread_builder};
+use crate::executor::Executor;
 use crate::heartbeat::Heartbeat;
-use crate::host::pin_thread;
 use crate::policy::SPIN_TIME;
-use crate::short_query::{QueryScheduler, ShortQuery};
+use crate::short_query::ShortQuery;
 use crate::{LocalFuture, Priority, Runtime, RuntimeBackend, clock, helper};
 
-/// How long a core counts as loaded after a write or background work. The io_uring backend's ticker stays
-/// active for the same time.
+/// How long a core counts as loaded after a write or background work.
 const LOADED_TIME: Duration = Duration::from_millis(20);
 
-struct Core {
-    executor: Rc<Executor>,
-    heartbeat: Rc<Heartbeat>,
+pub(crate) struct Core {
+    pub executor: Rc<Executor>,
+    pub heartbeat: Rc<Heartbeat>,
     rng_state: Cell<u64>,
     loaded_until: Cell<Instant>,
     /// Set when the running query marks itself as long.
-    is_marked_long: Rc<Cell<bool>>,
+    pub is_marked_long: Cell<bool>,
+}
+
+/// Runs the future that `main` returns on `executor`, and returns its output.
+pub(crate) fn run<T: 'static, F: Future<Output = T> + 'static>(
+    executor: &Rc<Executor>,
+    seed: u64,
+    main: impl FnOnce(Runtime) -> F,
+) -> T {
+    set_preemption_check(|| Executor::current().is_some_and(|executor| executor.should_preempt()));
+    let core = Rc::new(Core {
+        executor: Rc::clone(executor),
+        heartbeat: Heartbeat::new(sleep),
+        rng_state: Cell::new(seed),
+        loaded_until: Cell::new(executor.recent_time()),
+        is_marked_long: Cell::new(false),
+    });
+    executor.spawn(Priority::Control, Rc::clone(&core.heartbeat).run());
+    executor.run(Box::pin(main(Runtime::new(Rc::new(core)))))
 }
 
 impl Core {
@@ -44,12 +48,8 @@ impl Core {
         self.executor.recent_time() < self.loaded_until.get()
     }
 
-    fn short_query(self: &Rc<Self>, task: LocalFuture<()>) -> ShortQuery<Rc<Self>> {
-        ShortQuery::new(task, Rc::clone(self), Rc::clone(&self.is_marked_long))
-    }
-
     /// Spawns a task whose polls count as work, unlike those of control and transport tasks.
-    fn spawn_work(self: &Rc<Self>, priority: Priority, mut task: LocalFuture<()>) {
+    pub(crate) fn spawn_work(self: &Rc<Self>, priority: Priority, mut task: LocalFuture<()>) {
         let core = Rc::clone(self);
         let work = poll_fn(move |cx| {
             core.heartbeat.record_work();
@@ -57,8 +57,8 @@ impl Core {
                 core.loaded_until.set(core.executor.recent_time() + LOADED_TIME);
             }
             let polled = task.as_mut().poll(cx);
-            if priority == Priority::Interactive {
-                core.spin_briefly();
+            if priority == Priority::Interactive && !core.is_loaded() {
+                core.executor.expect_query();
             }
             polled
         });
@@ -66,26 +66,11 @@ impl Core {
     }
 }
 
-impl QueryScheduler for Rc<Core> {
-    fn before_poll(&self) {
-        self.heartbeat.record_work();
-    }
-
-    fn spawn_short(mut query: ShortQuery<Self>) {
-        let executor = Rc::clone(&query.scheduler.executor);
-        executor.spawn(Priority::Interactive, poll_fn(move |cx| query.poll(cx)));
-    }
-
-    fn spawn_long(&self, task: LocalFuture<()>) {
-        self.spawn_work(Priority::Query, task);
-    }
-}
-
 impl RuntimeBackend for Rc<Core> {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>) {
         match priority {
             Priority::Control => self.executor.spawn(priority, task),
-            Priority::Query => self.short_query(task).detach(),
+            Priority::Query => ShortQuery::new(task, Rc::clone(self)).detach(),
             _ => self.spawn_work(priority, task),
         }
     }
@@ -108,11 +93,11 @@ impl RuntimeBackend for Rc<Core> {
     }
 
     fn spawn_long_query(&self, task: LocalFuture<()>) {
-        self.spawn_long(task);
+        self.spawn_work(Priority::Query, task);
     }
 
     fn begin_query(&self, task: LocalFuture<()>, should_detach: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
-        let query = self.short_query(task);
+        let query = ShortQuery::new(task, Rc::clone(self));
         if self.is_loaded() || self.executor.running_queue() != Priority::Interactive {
             query.detach();
             return Box::pin(std::future::ready(()));
@@ -163,43 +148,9 @@ impl RuntimeBackend for Rc<Core> {
     }
 }
 
-fn sleep(time: Duration) -> LocalFuture<()> {
+pub(crate) fn sleep(time: Duration) -> LocalFuture<()> {
     Box::pin(async move {
         let executor = Executor::current().expect("BUG: a timer was polled outside its core");
         executor.timers.sleep(time).await;
     })
-}
-
-/// Spawns a thread that runs the future returned by `main` to completion. The thread is pinned to `cpu`, if
-/// set.
-pub fn start_core<F, T>(
-    core: usize,
-    cpu: Option<usize>,
-    seed: u64,
-    main: impl FnOnce(Runtime) -> F + Send + 'static,
-) -> io::Result<CoreThread<T>>
-where
-    F: Future<Output = T> + 'static,
-    T: Send + 'static,
-{
-    let (started_sender, started) = flume::bounded(1);
-    let handle = thread_builder(core).spawn(move || {
-        if let Some(cpu) = cpu {
-            pin_thread(cpu);
-        }
-        let executor = Executor::install(cpu.is_some())?;
-        let _ = started_sender.send(());
-        set_preemption_check(|| Executor::current().is_some_and(|executor| executor.should_preempt()));
-        let core = Rc::new(Core {
-            executor: Rc::clone(&executor),
-            heartbeat: Heartbeat::new(sleep),
-            rng_state: Cell::new(seed),
-            loaded_until: Cell::new(executor.recent_time()),
-            is_marked_long: Rc::default(),
-        });
-        // Here the heartbeat only measures idle time. It cannot be missed, and every poll records its work.
-        executor.spawn(Priority::Control, Rc::clone(&core.heartbeat).run(|_| (), || false));
-        Ok(executor.run(Box::pin(main(Runtime::new(Rc::new(core))))))
-    })?;
-    Ok(CoreThread { handle, started })
 }

@@ -1,7 +1,9 @@
 //! Gives a query longer time slices than competing work until it has run long enough to count as a long
 //! query.
 
-use std::cell::Cell;
+#[cfg(test)]
+mod tests;
+
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-use crate::LocalFuture;
+use crate::backend::Core;
+use crate::{LocalFuture, Priority};
 
 /// A query that has run for this long on a core moves to the queue for long queries, where it runs seven
 /// times slower under ingest load. A query must therefore finish within this time to feel interactive, and
@@ -19,49 +22,37 @@ pub(crate) const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 /// Time slice of a short query. After a yield, the query is polled again until the slice is used up.
 const SHORT_QUERY_SLICE: Duration = Duration::from_micros(750);
 
-/// The operations that a [`ShortQuery`] needs from its backend.
-pub(crate) trait QueryScheduler: Sized + 'static {
-    /// Records that the core has work.
-    fn before_poll(&self);
-    /// Spawns a task in the interactive queue that polls `query`.
-    fn spawn_short(query: ShortQuery<Self>);
-    /// Spawns `task` in the queue for long queries.
-    fn spawn_long(&self, task: LocalFuture<()>);
-}
-
 /// A query in the interactive queue. It moves to the queue for long queries once it has run for
 /// [`SHORT_QUERY_MAX`] or marks itself as long.
-pub(crate) struct ShortQuery<S> {
+pub(crate) struct ShortQuery {
     task: Option<LocalFuture<()>>,
     run_time: Duration,
     wake_tracker: Option<(Arc<WakeTracker>, Waker)>,
-    pub scheduler: S,
-    /// Set by the query to request its own demotion.
-    is_marked_long: Rc<Cell<bool>>,
+    core: Rc<Core>,
 }
 
-impl<S: QueryScheduler> ShortQuery<S> {
-    pub(crate) fn new(task: LocalFuture<()>, scheduler: S, is_marked_long: Rc<Cell<bool>>) -> Self {
-        Self { task: Some(task), run_time: Duration::ZERO, wake_tracker: None, scheduler, is_marked_long }
+impl ShortQuery {
+    pub(crate) fn new(task: LocalFuture<()>, core: Rc<Core>) -> Self {
+        Self { task: Some(task), run_time: Duration::ZERO, wake_tracker: None, core }
     }
 
     /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (tracker, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
         let mut start = Instant::now();
-        self.scheduler.before_poll();
+        self.core.heartbeat.record_work();
         let deadline = start + SHORT_QUERY_SLICE;
         loop {
             let Some(running) = &mut self.task else { return Poll::Ready(()) };
             tracker.is_woken.store(false, Ordering::Relaxed);
-            self.is_marked_long.set(false);
+            self.core.is_marked_long.set(false);
             let polled = running.as_mut().poll(&mut Context::from_waker(waker));
             let now = Instant::now();
             self.run_time += now - start;
             start = now;
-            if polled.is_pending() && (self.run_time > SHORT_QUERY_MAX || self.is_marked_long.get()) {
+            if polled.is_pending() && (self.run_time > SHORT_QUERY_MAX || self.core.is_marked_long.get()) {
                 if let Some(task) = self.task.take() {
-                    self.scheduler.spawn_long(task);
+                    self.core.spawn_work(Priority::Query, task);
                 }
                 return Poll::Ready(());
             }
@@ -76,7 +67,8 @@ impl<S: QueryScheduler> ShortQuery<S> {
     pub(crate) fn detach(mut self) {
         // The cached waker belongs to the task that polled the query until now.
         self.wake_tracker = None;
-        S::spawn_short(self);
+        let executor = Rc::clone(&self.core.executor);
+        executor.spawn(Priority::Interactive, poll_fn(move |cx| self.poll(cx)));
     }
 
     /// Runs the query in the calling task until it ends, is demoted, or `should_detach` returns true.

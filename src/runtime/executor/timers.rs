@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 type TimerKey = (Instant, u64);
 
 #[derive(Default)]
-pub(super) struct Timers {
+pub(crate) struct Timers {
     wakers: RefCell<BTreeMap<TimerKey, Waker>>,
     next_id: Cell<u64>,
 }
 
 impl Timers {
     /// Waits for `time`, counted from the first poll.
-    pub(super) async fn sleep(&self, time: Duration) {
+    pub(crate) async fn sleep(&self, time: Duration) {
         let Some(deadline) = Instant::now().checked_add(time) else { return pending().await };
         let key = (deadline, self.next_id.replace(self.next_id.get() + 1));
         let _guard = CancelOnDrop(self, key);

@@ -1,8 +1,11 @@
 //! One core's threads for blocking file system calls.
 //!
-//! Each [`IoClass`] has its own queue and threads, so a call never waits for a call of another class. The
-//! threads inherit the core's CPU, which avoids waking a second CPU for each call. A busy core must therefore
-//! yield the CPU to them; see [`IoThreads::is_busy`].
+//! Each [`IoClass`] has its own queue and threads, so a call never waits for a call of another class. On a
+//! core with a ring, no thread transfers data, and the kernel's workers need the rest of the thread limit.
+//! Such a core has one thread for read-only files, and one for everything else.
+//!
+//! The threads inherit the core's CPU, which avoids waking a second CPU for each call. A busy core must
+//! therefore yield the CPU to them; see [`IoThreads::is_busy`].
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -11,6 +14,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use async_task::{Runnable, Task};
+use tidemark_ring::Ring;
 
 /// The capacity of each queue. Further callers wait.
 const QUEUED_CALLS_MAX: usize = 1024;
@@ -21,36 +25,40 @@ thread_local! {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum IoClass {
-    /// The WAL, other files with durable writes, and directory syncs.
-    Durable,
-    /// Read-only files.
-    Read,
-    /// Files that are synced once they are complete, such as the output of a compaction.
-    Bulk,
     /// Changes to directories, and listings. These run in order, so a canceled call cannot take effect after
     /// a later one.
     Namespace,
+    /// Read-only files.
+    Read,
+    /// The WAL, other files with durable writes, and directory syncs.
+    Durable,
+    /// Files that are synced once they are complete, such as the output of a compaction.
+    Bulk,
 }
 
 /// The file I/O threads of one core. They exit when this value is dropped.
-pub struct IoThreads([Pool; 4]);
+pub struct IoThreads(Vec<Pool>);
 
 impl IoThreads {
-    /// Starts one thread per class. Disks that the calling thread creates from now on use them.
+    /// Starts one thread per queue. Disks that the calling thread creates from now on use them.
     pub fn install() -> io::Result<Rc<Self>> {
         // In the order of `IoClass`. The limits are the queue depths that a core can reach on the device.
-        let threads = Rc::new(Self([
-            Pool::start("io-durable", 8)?,
-            Pool::start("io-read", 8)?,
-            Pool::start("io-bulk", 4)?,
-            Pool::start("io-namespace", 1)?,
-        ]));
+        let pools: &[_] = match Ring::current() {
+            Some(_) => &[("io-namespace", 1), ("io-read", 1)],
+            None => &[("io-namespace", 1), ("io-read", 8), ("io-durable", 8), ("io-bulk", 4)],
+        };
+        let pools = pools.iter().map(|&(name, threads_max)| Pool::start(name, threads_max));
+        let threads = Rc::new(Self(pools.collect::<io::Result<_>>()?));
         CURRENT.set(Rc::downgrade(&threads));
         Ok(threads)
     }
 
     pub(crate) fn current() -> Option<Rc<Self>> {
         CURRENT.with_borrow(Weak::upgrade)
+    }
+
+    fn pool(&self, class: IoClass) -> &Pool {
+        self.0.get(class as usize).unwrap_or(&self.0[IoClass::Namespace as usize])
     }
 
     /// Returns whether any call is queued or running.
@@ -72,7 +80,7 @@ impl IoThreads {
         class: IoClass,
         call: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let pool = &self.0[class as usize];
+        let pool = self.pool(class);
         let (runnable, task) = pool.prepare(call);
         if let Err(full) = pool.sender.try_send(runnable) {
             // Boxed, because this is rare and would enlarge every future that does file I/O.
@@ -83,7 +91,7 @@ impl IoThreads {
 
     /// Drops `value` on a thread, or immediately if the queue is full.
     pub(super) fn drop_in_background(&self, class: IoClass, value: impl Send + 'static) {
-        let pool = &self.0[class as usize];
+        let pool = self.pool(class);
         let (runnable, task) = pool.prepare(move || drop(value));
         task.detach();
         let _ = pool.sender.try_send(runnable);
