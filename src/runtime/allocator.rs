@@ -7,6 +7,9 @@
 //! Freed memory is not always reused, because mimalloc keeps size classes apart. So while the cores work, a
 //! thread watches the resident heap, and returns all freed memory whenever that exceeds the budget. This
 //! needs transparent huge pages to be off ([`crate::host::detect`]), or the kernel would fill the gaps again.
+//!
+//! mimalloc has no timer, and notices that the delay has passed only within a later call. An idle server
+//! makes no such call, so the thread also returns all freed memory once per delay.
 
 use std::ffi::{c_int, c_long};
 use std::fs::File;
@@ -19,8 +22,10 @@ use std::time::{Duration, Instant};
 use crate::heartbeat::FAST_INTERVAL;
 use crate::{ErrorContext, PlainError};
 
-/// Memory that stays free for this long, such as after a burst or a large query, is returned to the kernel.
+/// Freed memory, such as that of a burst or a large query, is returned to the kernel within this time.
 const RETENTION: Duration = Duration::from_secs(300);
+/// A shorter `MIMALLOC_PURGE_DELAY` would keep the thread of an idle server busy.
+const PURGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// `mi_option_purge_delay` in mimalloc 3. The Rust binding has no constant for it.
 const PURGE_DELAY: c_int = 15;
@@ -49,7 +54,8 @@ pub fn retain_freed_memory() {
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, RETENTION.as_millis() as c_long) }
 }
 
-/// Starts the thread that returns freed memory while the resident heap exceeds `budget_bytes`.
+/// Starts the thread that returns freed memory after the delay, and while the resident heap exceeds
+/// `budget_bytes`.
 pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), PlainError> {
     let statm = File::open("/proc/self/statm").ok();
     // Without `/proc`, nothing shows that there is room to retain memory.
@@ -58,28 +64,52 @@ pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), PlainError
     let check = move || {
         let room_bytes = budget_bytes.saturating_sub(resident_bytes());
         if room_bytes == 0 {
-            // SAFETY: any thread may call these at any time. The second does nothing without the first.
-            unsafe {
-                libmimalloc_sys::mi_thread_init();
-                libmimalloc_sys::mi_collect(true);
-            }
+            purge();
         }
         IS_EXHAUSTED.store(room_bytes == 0 && resident_bytes() > bytes_max, Ordering::Relaxed);
         Duration::from_millis((room_bytes / GROWTH_BYTES_PER_MS / cores as u64).max(CHECK_INTERVAL_MIN_MS))
     };
-    let watch = move || {
-        loop {
-            let until = Instant::now() + WATCH_TIME;
-            while Instant::now() < until {
-                thread::sleep(check());
-            }
-            thread::park();
-        }
-    };
+    let interval = purge_interval();
+    let watch = move || run_purger(check, interval, purge);
     let purger = thread::Builder::new().name("purger".to_owned()).spawn(watch);
     let purger = purger.context("failed to start the purger thread")?;
     PURGER.get_or_init(|| purger.thread().clone());
     Ok(())
+}
+
+/// Calls `purge` once per `interval`. While the cores work, also calls `check`, which returns the time until
+/// its next call. Never returns.
+fn run_purger(check: impl Fn() -> Duration, interval: Duration, purge: impl Fn()) {
+    let mut purged = Instant::now();
+    loop {
+        let until = Instant::now() + WATCH_TIME;
+        while Instant::now() < until {
+            thread::sleep(check());
+        }
+        thread::park_timeout(interval.saturating_sub(purged.elapsed()));
+        if purged.elapsed() >= interval {
+            purge();
+            purged = Instant::now();
+        }
+    }
+}
+
+fn purge_interval() -> Duration {
+    // SAFETY: mimalloc accepts any option number.
+    match unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) } {
+        // mimalloc returns memory at once if the delay is 0, and never if it is negative.
+        ..=0 => Duration::MAX,
+        delay_ms => Duration::from_millis(delay_ms as u64).max(PURGE_INTERVAL_MIN),
+    }
+}
+
+/// Returns all freed memory to the kernel.
+fn purge() {
+    // SAFETY: any thread may call these at any time. The second does nothing without the first.
+    unsafe {
+        libmimalloc_sys::mi_thread_init();
+        libmimalloc_sys::mi_collect(true);
+    }
 }
 
 /// Resumes the checks of [`limit_retention`], which pause while the server is idle.
@@ -119,6 +149,15 @@ mod tests {
         wait_for(true);
         drop(ballast);
         wait_for(false);
+    }
+
+    #[test]
+    fn idle_server_purges_after_the_delay() {
+        let (interval, started) = (2 * WATCH_TIME, Instant::now());
+        let (sender, purges) = std::sync::mpsc::channel();
+        thread::spawn(move || run_purger(|| WATCH_TIME, interval, || sender.send(()).unwrap_or_default()));
+        purges.recv_timeout(Duration::from_secs(30)).expect("never purged");
+        assert!(started.elapsed() >= interval);
     }
 
     #[test]
