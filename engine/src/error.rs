@@ -17,7 +17,7 @@ pub enum Error {
     Io { operation: Operation, path: String, errno: i32 },
     /// An earlier write or sync failed, so writes are disabled until a restart.
     ReadOnly { reason: String },
-    /// The disk is out of space.
+    /// The disk is out of space, or [out of inodes](Self::NO_INODES).
     DiskFull { free_bytes: u64 },
     /// A pool or queue is full. The caller may retry.
     Full { what: Cow<'static, str> },
@@ -38,6 +38,9 @@ pub enum Error {
 impl Error {
     /// Other queries hold the memory that a query needs.
     pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed(tidemark_memory::QueryPool::NAME) };
+
+    /// The disk has space, but no inode for another file. Callers treat it like any other full disk.
+    pub const NO_INODES: Self = Self::DiskFull { free_bytes: u64::MAX };
 
     /// The name in the [`Limit`](Self::Limit) of a scan that selects too many series.
     pub const SERIES_LIMIT: &str = "max-select-series";
@@ -81,6 +84,7 @@ impl fmt::Display for Error {
                 write!(f, "{operation} {path}: {}", std::io::Error::from_raw_os_error(*errno))
             }
             Self::ReadOnly { reason } => write!(f, "read-only: {reason}"),
+            Self::DiskFull { .. } if *self == Self::NO_INODES => f.write_str("disk full: no free inodes"),
             Self::DiskFull { free_bytes } => write!(f, "disk full: {free_bytes} bytes free"),
             Self::Full { what } => write!(f, "{what} is full"),
             Self::Limit { name, requested, max } => {

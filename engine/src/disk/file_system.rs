@@ -3,6 +3,7 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::DirEntry;
@@ -17,9 +18,19 @@ const UNKNOWN_FREE_BYTES: u64 = 1 << 50;
 pub(super) fn disk_error(operation: Operation, path: &Path, errno: i32) -> Error {
     match errno {
         libc::ENOSPC | libc::EDQUOT => {
-            Error::DiskFull { free_bytes: reported_free_bytes(path).ok().flatten().unwrap_or(0) }
+            // The path does not exist if it could not be created.
+            let stats = path.ancestors().find_map(|path| statistics(path).ok()).flatten();
+            stats.as_ref().map_or(Error::DiskFull { free_bytes: 0 }, disk_full_error)
         }
         errno => Error::Io { operation, path: path.display().to_string(), errno },
+    }
+}
+
+/// Names what a full file system lacks.
+fn disk_full_error(stats: &libc::statvfs) -> Error {
+    match reports_no_inodes(stats) {
+        true => Error::NO_INODES,
+        false => Error::DiskFull { free_bytes: reported_free_bytes(stats) },
     }
 }
 
@@ -99,12 +110,24 @@ pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 
 /// Returns the space available to an unprivileged user on the file system of `path`.
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
-    Ok(reported_free_bytes(path)?.unwrap_or(UNKNOWN_FREE_BYTES))
+    Ok(statistics(path)?.as_ref().map_or(UNKNOWN_FREE_BYTES, reported_free_bytes))
 }
 
-/// Returns `None` if the file system reports no size.
-fn reported_free_bytes(path: &Path) -> io::Result<Option<u64>> {
-    Ok(statistics(path)?.map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize)))
+fn reported_free_bytes(stats: &libc::statvfs) -> u64 {
+    stats.f_bavail.saturating_mul(stats.f_frsize)
+}
+
+/// Returns whether `dir` has free space, but no inode for another file.
+pub(super) fn lacks_inodes(dir: &Path) -> io::Result<bool> {
+    // Some network file systems always report 0, so an attempt to create a nameless file must confirm it.
+    let create = || std::fs::File::options().write(true).custom_flags(libc::O_TMPFILE).open(dir);
+    Ok(statistics(dir)?.as_ref().is_some_and(reports_no_inodes)
+        && create().is_err_and(|error| error.raw_os_error() == Some(libc::ENOSPC)))
+}
+
+/// Btrfs counts no inodes at all, and XFS reports none when it has no space to make them from.
+fn reports_no_inodes(stats: &libc::statvfs) -> bool {
+    stats.f_files > 0 && stats.f_favail == 0 && stats.f_bavail > 0
 }
 
 /// Returns the size of the file system of `path`.
@@ -125,6 +148,7 @@ pub(super) fn has_blocks_for_root(path: &Path) -> bool {
     is_known && !is_root && i128::from(stats.f_type) == i128::from(libc::EXT4_SUPER_MAGIC)
 }
 
+/// Returns `None` if the file system reports no size.
 fn statistics(path: &Path) -> io::Result<Option<libc::statvfs>> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
@@ -143,5 +167,27 @@ mod tests {
     #[test]
     fn file_system_without_a_size_is_not_full() {
         assert_eq!(free_bytes(Path::new("/proc")).unwrap(), UNKNOWN_FREE_BYTES);
+    }
+
+    #[test]
+    fn full_disk_names_what_it_lacks() {
+        let check = |free_blocks, inodes, free_inodes, expected: &str| {
+            // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
+            let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
+            (stats.f_frsize, stats.f_bavail) = (512, free_blocks);
+            (stats.f_files, stats.f_favail) = (inodes, free_inodes);
+            assert_eq!(disk_full_error(&stats).to_string(), expected);
+        };
+        check(2, 9, 0, "disk full: no free inodes");
+        check(2, 9, 1, "disk full: 1024 bytes free");
+        check(2, 0, 0, "disk full: 1024 bytes free");
+        check(0, 9, 0, "disk full: 0 bytes free");
+    }
+
+    #[test]
+    fn failed_creation_reports_the_space_of_its_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = disk_error(Operation::Open, &dir.path().join("group/file"), libc::ENOSPC);
+        assert!(matches!(error, Error::DiskFull { free_bytes: 1.. }), "{error}");
     }
 }

@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::file_system::{free_bytes, has_blocks_for_root, total_bytes};
+use super::file_system::{free_bytes, has_blocks_for_root, lacks_inodes, total_bytes};
 use super::gate::Gate;
 use super::spares::{self, SpareKind, Spares};
 use super::{BLOCK_BYTES, Claim};
@@ -110,7 +110,7 @@ impl Reserves {
     pub(super) fn use_spare(&self, path: &Path, kind: SpareKind) -> io::Result<()> {
         if let Some(reserve) = self.find(path)
             && let Some(spares) = &reserve.spares
-            && free_bytes(&reserve.dir)? < spares::FILE_BYTES
+            && (free_bytes(&reserve.dir)? < spares::FILE_BYTES || lacks_inodes(&reserve.dir)?)
         {
             let _lock = reserve.lock()?;
             spares.move_to(path, kind)?;
@@ -126,7 +126,7 @@ impl Reserves {
     }
 
     /// Returns the space that a handle with `claim` may use in `dir`. Without a claim, that excludes what
-    /// the reserve lacks.
+    /// the reserve lacks. A snapshot needs a new file, so its claim gets `ENOSPC` if there is no inode.
     ///
     /// Also restores the reserves that fit as a whole, so that they come before new data. Restoring a part
     /// here would let every refused write take back what was just released.
@@ -137,6 +137,9 @@ impl Reserves {
                 let _ = reserve.fill();
             }
             let _ = reserve.fill_spares();
+        }
+        if claim == Some(Claim::Snapshot) && lacks_inodes(dir)? {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         let Some(reserve) = self.find(dir) else { return free_bytes(dir) };
         let (length, free) = (reserve.length(), free_bytes(dir)?);

@@ -1,7 +1,7 @@
 //! Decides whether the store accepts writes. A failed write or sync makes it read-only until a restart.
 
 use super::Store;
-use crate::disk::Disk;
+use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::wal::Wal;
 
@@ -40,7 +40,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the error that a write would get now if the store is read-only or closing, or the disk is low
-    /// on space. A full pool is no error, because writes wait for it; see [`Store::back_pressure`].
+    /// on space or inodes. A full pool is no error, because writes wait for it; see [`Store::back_pressure`].
     pub async fn check_writable(&self) -> Result<()> {
         let inner = &*self.0;
         if let Some(error) = self.read_only_error() {
@@ -49,6 +49,8 @@ impl<D: Disk> Store<D> {
         if inner.is_closing.get() {
             return Err(Error::Closed);
         }
+        // Without inodes, appends still succeed for a while, but new shards and snapshots fail.
+        inner.disk.with_claim(Some(Claim::Snapshot)).free_bytes().await?;
         match inner.wal.get() {
             Some(_) if inner.space.is_full.get() => self.check_disk_space().await,
             Some(wal) => wal.check_free_space().await,
