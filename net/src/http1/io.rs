@@ -61,6 +61,10 @@ impl<S: Stream> HyperIo<S> {
         self.stream
     }
 
+    pub(super) fn stream_mut(&mut self) -> &mut S {
+        &mut self.stream
+    }
+
     /// Returns whether hyper, which has just been polled, has nothing to do until a request arrives.
     pub(super) fn is_between_requests(&self) -> bool {
         self.awaits_head && self.is_flushed
