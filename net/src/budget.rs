@@ -27,8 +27,11 @@ pub enum Usage {
     HttpSocket,
     /// The same for another listener. Its clients would lose points if it were closed to make room.
     InputSocket,
-    /// A TLS handshake, or an HTTP connection that receives a request head or serves a write.
+    /// An HTTP connection that receives a request head or serves a write. It may wait for the disk.
     Request,
+    /// What a probe needs while writes fill [`Usage::Request`]: a TLS handshake, the start of any request,
+    /// and a connection that receives a GET or HEAD request.
+    Head,
     /// An HTTP connection that serves another request or has a long head. Rejected instead of queued.
     Refusable,
     /// A listener's connection that parses or writes lines.
@@ -125,11 +128,17 @@ impl Budget {
         charge
     }
 
+    /// Returns whether [`Budget::acquire`] would wait.
+    #[inline]
+    pub(crate) fn would_wait(&self, usage: Usage) -> bool {
+        !self.tally(usage).waiters.borrow().is_empty() || !self.has_room(usage)
+    }
+
     /// Waits for room in FIFO order, then charges `bytes`. The caller must hold no memory of the same usage.
     /// Drop the future to stop waiting.
     pub async fn acquire(&self, usage: Usage, bytes: usize) -> Reservation<ConnectionAccount> {
-        let waiters = &self.tally(usage).waiters;
-        if !waiters.borrow().is_empty() || !self.has_room(usage) {
+        if self.would_wait(usage) {
+            let waiters = &self.tally(usage).waiters;
             let ticket = waiters.borrow_mut().join(());
             self.0.waiter_count.update(|count| count + 1);
             let _waiter = Waiter { budget: self, usage, ticket };

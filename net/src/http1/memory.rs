@@ -22,6 +22,8 @@ const ENCODER_BYTES: u64 = 512 << 10;
 
 pub(super) struct ConnectionMemory {
     buffers: RefCell<Reservation<ConnectionAccount>>,
+    /// The usage that admitted this instance of hyper. Each request starts in it.
+    admitted_as: Cell<Usage>,
     /// Output that the socket has not accepted.
     unsent: RefCell<Reservation<ConnectionAccount>>,
     encoder: RefCell<Reservation<ConnectionAccount>>,
@@ -35,6 +37,7 @@ impl ConnectionMemory {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
             buffers: budget.charge(Usage::Request, 0).into(),
+            admitted_as: Cell::new(Usage::Request),
             unsent: budget.charge(Usage::Refusable, 0).into(),
             encoder: budget.charge(Usage::Refusable, 0).into(),
             read_buffer_bytes: Cell::new(INITIAL_BUFFER_BYTES),
@@ -43,8 +46,9 @@ impl ConnectionMemory {
     }
 
     /// Charges for a new instance of hyper, and `extra_bytes` for the stream and the handler.
-    pub(super) fn allocate(&self, extra_bytes: usize) {
-        self.move_to(Usage::Request);
+    pub(super) fn allocate(&self, usage: Usage, extra_bytes: usize) {
+        self.admitted_as.set(usage);
+        self.move_to(usage);
         self.buffers.borrow_mut().set((BASE_BYTES + extra_bytes) as u64);
         self.read_buffer_bytes.set(INITIAL_BUFFER_BYTES);
         self.head_bytes.set(0);
@@ -60,6 +64,11 @@ impl ConnectionMemory {
 
     pub(super) fn release(&self) {
         self.buffers.borrow_mut().set(0);
+    }
+
+    /// Returns whether the connection may keep its buffers for another request, which may be a write.
+    pub(super) fn may_keep_buffers(&self) -> bool {
+        self.admitted_as.get() == Usage::Request && self.buffers.borrow().account().budget().is_ample()
     }
 
     pub(super) fn is_contended(&self) -> bool {
@@ -105,7 +114,7 @@ impl ConnectionMemory {
 
     pub(super) fn begin_request(&self) {
         self.head_bytes.set(0);
-        self.move_to(Usage::Request);
+        self.move_to(self.admitted_as.get());
     }
 
     pub(super) fn begin_compressing(&self) {

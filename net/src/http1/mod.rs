@@ -16,6 +16,7 @@
 //! the connection can be reused. Otherwise the response carries `Connection: close`, and the server discards
 //! input for a while before closing, so that the peer can read the response.
 
+mod admission;
 mod body;
 pub mod client;
 mod connection;
@@ -45,6 +46,7 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
+use admission::ReadAhead;
 use connection::{ActiveRequest, Connection, ConnectionState, ConnectionTable, Parking, TableEntry};
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
@@ -180,15 +182,20 @@ impl Connections {
         let entry = TableEntry::new(&self.0);
         let connection = &entry.connection;
         let (peer, extra_bytes) = (stream.peer(), stream.buffer_bytes() + size_of::<F>());
-        let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
+        let io = RefCell::new(io::HyperIo::new(ReadAhead::new(stream), Rc::clone(connection)));
         let mut should_park = !self.0.budget.is_ample();
+        let mut usage = Usage::Request;
         let result = loop {
-            if should_park && !park(connection, &io).await? {
-                self.0.update_stats(|stats| stats.connections_shed += 1);
-                return Ok(());
+            if should_park {
+                if !park(connection, &io).await? {
+                    self.0.update_stats(|stats| stats.connections_shed += 1);
+                    return Ok(());
+                }
+                connection.parking.set(Parking::Queued);
+                usage = admission::admit(&self.0.budget, &io).await;
             }
             connection.parking.set(Parking::Unparked);
-            connection.memory.allocate(extra_bytes);
+            connection.memory.allocate(usage, extra_bytes);
             // Boxed, so that a parked connection does not hold hyper's state.
             match Box::pin(serve_requests(connection, &io, peer, &handler)).await {
                 ControlFlow::Break(result) => break result,
@@ -207,11 +214,11 @@ impl Connections {
     }
 }
 
-/// Waits for input and for the memory to read it, or for shutdown. Returns false if the connection was shed.
+/// Frees the connection's buffers, and waits for input or shutdown. Returns false if the connection was shed.
 async fn park<S: Stream>(connection: &Connection, io: &RefCell<io::HyperIo<S>>) -> Result<bool> {
     connection.memory.release();
     connection.parking.set(Parking::Parked);
-    let resumes = poll_fn(|cx| {
+    poll_fn(|cx| {
         connection.register_waker(cx.waker());
         match connection.state.get() {
             ConnectionState::TimedOut(phase) => Poll::Ready(Err(Error::Timeout(phase))),
@@ -221,12 +228,7 @@ async fn park<S: Stream>(connection: &Connection, io: &RefCell<io::HyperIo<S>>) 
             _ => Poll::Pending,
         }
     })
-    .await?;
-    if resumes {
-        connection.parking.set(Parking::Queued);
-        connection.table.budget.acquire(Usage::Request, 0).await;
-    }
-    Ok(resumes)
+    .await
 }
 
 /// Runs one instance of hyper until the connection ends (`Break`) or should free its buffers (`Continue`).
@@ -305,7 +307,7 @@ where
             return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
         }
         let is_due = connection.parking.replace(Parking::Unparked) == Parking::Due;
-        if (is_due || (has_served.get() && !budget.is_ample()))
+        if (is_due || (has_served.get() && !connection.memory.may_keep_buffers()))
             && connection.can_park()
             && io.borrow().is_between_requests()
         {

@@ -3,14 +3,16 @@
 use std::cell::Cell;
 use std::io::Write;
 use std::rc::Rc;
+use std::task::{Context, Waker};
 
-use futures_lite::future::{block_on, or, zip};
+use futures_lite::future::{block_on, or, poll_once, zip};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response, StatusCode};
 use tidemark_memory::Pool;
 
 use super::*;
-use crate::socket::sim::{Faults, pair};
+use crate::socket::draining::DrainingStream;
+use crate::socket::sim::{Faults, Pipe, pair};
 
 /// Responds with the body's length and first bytes, or with the error.
 async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<ResponseBody> {
@@ -135,7 +137,7 @@ async fn reject(_: Peer, _: Request<RequestBody>) -> Response<ResponseBody> {
     response
 }
 
-async fn read_response(client: &mut crate::socket::sim::Pipe) -> String {
+async fn read_response(client: &mut Pipe) -> String {
     let mut received = Vec::new();
     let mut buffer = [0; 512];
     while !received.ends_with(b"\r\n\r\nno") {
@@ -405,6 +407,85 @@ fn shutdown_closes_an_idle_connection() {
         .await;
         served.unwrap();
     });
+}
+
+const PING: &str = "GET /ping HTTP/1.1\r\nHost: x\r\n\r\n";
+const WRITE: &str = "POST /write HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nm v=1";
+
+/// A core with memory for about 30 requests, whose disk can stall.
+struct SmallServer {
+    connections: Connections,
+    is_stalled: Rc<Cell<bool>>,
+    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+}
+
+impl SmallServer {
+    const MEMORY_BYTES: u64 = 1 << 20;
+
+    fn new() -> Self {
+        let connections = Connections::new(Budget::new(Self::MEMORY_BYTES, 1_000), || 0);
+        Self { connections, is_stalled: Rc::default(), tasks: Vec::new() }
+    }
+
+    fn connect(&mut self, request: &str) -> Pipe {
+        let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
+        block_on(client.write_all(request.as_bytes())).unwrap();
+        let (connections, is_stalled) = (self.connections.clone(), Rc::clone(&self.is_stalled));
+        self.tasks.push(Box::pin(async move {
+            let handler = async |_, request: Request<RequestBody>| {
+                if request.method() == http::Method::POST {
+                    let reservation = Pool::new("requests", 100).empty();
+                    let body = request.into_body().collect(Encoding::Identity, 100, reservation).await;
+                    assert_eq!(&*body.unwrap(), b"m v=1");
+                    poll_fn(|_| if is_stalled.get() { Poll::Pending } else { Poll::Ready(()) }).await;
+                }
+                Response::new(ResponseBody::empty())
+            };
+            connections.serve(DrainingStream::new(server), handler).await.unwrap();
+        }));
+        client
+    }
+
+    /// Polls the connections until they have done all that they can.
+    fn run(&mut self) {
+        let cx = &mut Context::from_waker(Waker::noop());
+        for _ in 0..20 {
+            self.tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
+        }
+    }
+}
+
+/// Checks that a response has arrived, and returns it.
+fn take_response(client: &mut Pipe) -> String {
+    let (mut buffer, mut received) = ([0; 512], Vec::new());
+    while let Some(Ok(count @ 1..)) = block_on(poll_once(client.read(&mut buffer))) {
+        received.extend_from_slice(&buffer[..count]);
+    }
+    let response = String::from_utf8(received).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response:?}");
+    response
+}
+
+#[test]
+fn probe_overtakes_writes_that_wait_for_the_disk() {
+    let mut server = SmallServer::new();
+    server.is_stalled.set(true);
+    let mut writers: Vec<_> = (0..100).map(|_| server.connect(WRITE)).collect();
+    server.run();
+    // A write that follows a probe on its connection must not keep the probe's memory.
+    for _ in 0..20 {
+        let mut client = server.connect(PING);
+        server.run();
+        take_response(&mut client);
+        block_on(client.write_all(WRITE.as_bytes())).unwrap();
+        writers.push(client);
+    }
+    assert!(server.connections.budget().used() < SmallServer::MEMORY_BYTES / 8 * 9);
+    server.is_stalled.set(false);
+    server.run();
+    for writer in &mut writers {
+        take_response(writer);
+    }
 }
 
 #[test]

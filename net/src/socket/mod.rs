@@ -54,7 +54,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
 
 /// Implements [`Stream::poll_fill`] with a buffer on the stack. Zeroing the caller's memory would cost more
 /// than the copy, because the buffers of many connections do not fit in the CPU's cache.
-fn fill_by_copying<S: AsyncRead + Unpin + ?Sized>(
+pub(crate) fn fill_by_copying<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
     cx: &mut Context<'_>,
     memory: &mut [MaybeUninit<u8>],

@@ -226,7 +226,7 @@ async fn handshake(
 ) -> std::io::Result<BoxStream> {
     let timed_out = std::io::ErrorKind::TimedOut;
     runtime.timeout(HANDSHAKE_TIMEOUT, poll_fn(|cx| stream.poll_readable(cx))).await.ok_or(timed_out)?;
-    let charge = budget.acquire(Usage::Request, HANDSHAKE_BYTES).await;
+    let charge = budget.acquire(Usage::Head, HANDSHAKE_BYTES).await;
     let stalled = async { Err(overdue(&charge, CONTENDED_HANDSHAKE_TIMEOUT, runtime).await) };
     let accepting = or(Box::pin(Tls::accept(stream, config)), stalled);
     Ok(Box::new(runtime.timeout(HANDSHAKE_TIMEOUT, accepting).await.ok_or(timed_out)??))
