@@ -80,7 +80,7 @@ pub(super) struct Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionState {
     Serving,
-    /// Finish the current request, then close.
+    /// Answer the request that has arrived, if any, then close.
     ShuttingDown,
     /// Timed out in the named phase, such as "reading the request body".
     TimedOut(&'static str),

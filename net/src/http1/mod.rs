@@ -161,9 +161,10 @@ impl Connections {
         self.0.is_keep_alive_disabled.set(true);
     }
 
-    /// Starts a graceful shutdown. Each open connection closes after its current request, and a connection
-    /// accepted later closes after its first request.
+    /// Starts a graceful shutdown. Each connection, even one accepted later, answers the request that it has
+    /// begun or can read now, and then closes.
     pub fn begin_shutdown(&self) {
+        self.disable_keep_alive();
         self.0.is_stopping.set(true);
         for connection in self.0.open_connections.borrow().values() {
             connection.set_state(ConnectionState::ShuttingDown);
@@ -293,18 +294,21 @@ where
     let mut is_shutting_down = false;
     poll_fn(|cx| {
         connection.register_waker(cx.waker());
-        match connection.state.get() {
-            ConnectionState::TimedOut(phase) => {
-                return Poll::Ready(ControlFlow::Break(Err(Error::Timeout(phase))));
-            }
-            ConnectionState::ShuttingDown if !is_shutting_down => {
-                is_shutting_down = true;
-                Pin::new(&mut serving).graceful_shutdown();
-            }
-            _ => {}
+        if let ConnectionState::TimedOut(phase) = connection.state.get() {
+            return Poll::Ready(ControlFlow::Break(Err(Error::Timeout(phase))));
         }
         if let Poll::Ready(result) = Pin::new(&mut serving).poll(cx) {
             return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
+        }
+        // Between requests, hyper would close without reading. So it must first have looked for input.
+        if connection.state.get() == ConnectionState::ShuttingDown
+            && !is_shutting_down
+            && (connection.requests_active.get() > 0
+                || (connection.awaits_request() && io.borrow().is_between_requests()))
+        {
+            is_shutting_down = true;
+            Pin::new(&mut serving).graceful_shutdown();
+            cx.waker().wake_by_ref();
         }
         let is_due = connection.parking.replace(Parking::Unparked) == Parking::Due;
         if (is_due || (has_served.get() && !connection.memory.may_keep_buffers()))

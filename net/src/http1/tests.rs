@@ -489,6 +489,31 @@ fn probe_overtakes_writes_that_wait_for_the_disk() {
 }
 
 #[test]
+fn shutdown_answers_every_request_that_has_arrived() {
+    let mut server = SmallServer::new();
+    let (mut unread, mut unfinished) = (server.connect(PING), server.connect(PING));
+    let _silent = server.connect("");
+    server.run();
+    take_response(&mut unread);
+    take_response(&mut unfinished);
+    block_on(unfinished.write_all(&WRITE.as_bytes()[..10])).unwrap();
+    server.is_stalled.set(true);
+    let mut clients: Vec<_> = (0..100).map(|_| server.connect(WRITE)).collect();
+    server.run();
+    block_on(unread.write_all(WRITE.as_bytes())).unwrap();
+    server.connections.begin_shutdown();
+    server.run();
+    block_on(unfinished.write_all(&WRITE.as_bytes()[10..])).unwrap();
+    clients.extend([unread, unfinished, server.connect(PING)]);
+    server.is_stalled.set(false);
+    server.run();
+    for client in &mut clients {
+        assert!(take_response(client).contains("Connection: close\r\n"));
+    }
+    assert_eq!((server.connections.open_count(), server.connections.budget().used()), (0, 0));
+}
+
+#[test]
 fn gzip_response_round_trips() {
     block_on(async {
         let text: String = (0..100_000).map(|n| format!("{n},")).collect();

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use futures_lite::future::zip;
+use tidemark_net::http1::Connections;
 use tidemark_runtime::Runtime;
 
 use super::services::Services;
@@ -44,6 +45,9 @@ const CLOSE_RESERVE: Duration = Duration::from_secs(3);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A lower bound on the socket events that the reactor collects before it fires a timer.
+const EVENTS_PER_TIMER_MIN: usize = 128;
+
 const _: () = assert!(
     DRAIN_TIMEOUT.as_secs()
         + 3 * ROUND_TRIP_TIMEOUT.as_secs()
@@ -59,8 +63,8 @@ pub(super) async fn drain(services: &Services, inputs: &Shutdown, subscriber: Op
     let (runtime, remote_reads) = (cores.runtime(), executor.fan_out().remote_reads());
     let started_ns = runtime.monotonic_ns();
     remote_reads.close();
-    connections.begin_shutdown();
     let requests = async {
+        close_connections(runtime, connections).await;
         let is_idle = || connections.open_count() == 0 && remote_reads.running() == 0;
         if !wait_until(runtime, DRAIN_TIMEOUT, is_idle).await {
             let (connections, scans) = (connections.open_count(), remote_reads.running());
@@ -82,6 +86,17 @@ pub(super) async fn drain(services: &Services, inputs: &Shutdown, subscriber: Op
     .await;
     // A write is acknowledged before every replica has it. The others would lack it until this node is back.
     wait_until(runtime, ROUND_TRIP_TIMEOUT, || cores.in_flight().is_idle()).await;
+}
+
+/// Makes each connection close once it has answered the request that has arrived, if any.
+async fn close_connections(runtime: &Runtime, connections: &Connections) {
+    connections.disable_keep_alive();
+    // A socket seems empty until the reactor has seen its event. Connections that were just accepted also
+    // need a turn before they count as open.
+    for _ in 0..=connections.open_count() / EVENTS_PER_TIMER_MIN {
+        runtime.sleep(Duration::from_millis(1)).await;
+    }
+    connections.begin_shutdown();
 }
 
 /// Closes the RPC port. A peer closes its connections once it has received all its responses.
