@@ -1,7 +1,5 @@
 //! InfluxQL tokens and their names in error messages.
 
-use std::sync::LazyLock;
-
 use super::ast::BinaryOp;
 
 /// A zero-based line and column. Error messages show them one-based.
@@ -50,6 +48,15 @@ macro_rules! tokens {
                     $(Self::$special => $special_name,)*
                     $(Self::$keyword => $keyword_name,)*
                 }
+            }
+
+            /// Looks up a keyword, ignoring case.
+            pub(crate) fn keyword(word: &str) -> Option<Self> {
+                let packed = pack_upper_case(word)?;
+                $(if packed == const { pack_upper_case($keyword_name).expect("keyword is too long") } {
+                    return Some(Self::$keyword);
+                })*
+                None
             }
         }
 
@@ -181,20 +188,20 @@ tokens! {
     }
 }
 
-impl Token {
-    /// Looks up a keyword, ignoring case.
-    pub(crate) fn keyword(word: &str) -> Option<Self> {
-        static BY_NAME: LazyLock<Vec<(&str, Token)>> = LazyLock::new(|| {
-            let mut keywords = KEYWORDS.to_vec();
-            keywords.sort_unstable_by_key(|(name, _)| *name);
-            keywords
-        });
-        let found = BY_NAME.binary_search_by(|(name, _)| {
-            name.bytes().cmp(word.bytes().map(|byte| byte.to_ascii_uppercase()))
-        });
-        found.ok().map(|at| BY_NAME[at].1)
+/// Returns a distinct integer for each word, ignoring case, or `None` if the word is too long. Comparisons
+/// with such constants compile to a binary search.
+const fn pack_upper_case(word: &str) -> Option<u128> {
+    if word.len() >= size_of::<u128>() {
+        return None;
     }
+    let (mut packed, mut rest) = (1, word.as_bytes());
+    while let [first, others @ ..] = rest {
+        (packed, rest) = (packed << 8 | first.to_ascii_uppercase() as u128, others);
+    }
+    Some(packed)
+}
 
+impl Token {
     pub(crate) fn operator(self) -> Option<BinaryOp> {
         Some(match self {
             Self::Or => BinaryOp::Or,
