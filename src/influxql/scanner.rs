@@ -13,7 +13,8 @@ use super::token::{Lexeme, Position, Token};
 #[derive(Clone)]
 pub(crate) struct Scanner<'a> {
     text: &'a str,
-    at: usize,
+    /// The part of `text` that has not been consumed.
+    rest: &'a str,
     /// Position of the next character.
     position: Position,
     /// Position of the last character read.
@@ -25,7 +26,7 @@ impl<'a> Scanner<'a> {
     pub(crate) fn new(text: &'a str) -> Self {
         Self {
             text,
-            at: 0,
+            rest: text,
             position: Position::default(),
             last_position: Position::default(),
             end_was_read: false,
@@ -34,40 +35,57 @@ impl<'a> Scanner<'a> {
 
     /// Returns the number of bytes consumed.
     pub(crate) fn offset(&self) -> usize {
-        self.at
+        self.text.len() - self.rest.len()
+    }
+
+    /// Returns the text that has been consumed since the offset `start`.
+    fn since(&self, start: usize) -> &'a str {
+        &self.text[start..self.offset()]
     }
 
     pub(crate) fn peek(&self) -> Option<char> {
-        let char = self.text[self.at..].chars().next()?;
+        let char = self.rest.chars().next()?;
         Some(if char == '\r' { '\n' } else { char })
     }
 
     /// Returns whether the remaining input starts with `text`.
     pub(crate) fn starts_with(&self, text: &str) -> bool {
-        self.text[self.at..].starts_with(text)
+        self.rest.starts_with(text)
     }
 
     /// Consumes a character. Returns `None` at EOF, and advances the position the first time it does.
     pub(crate) fn read(&mut self) -> Option<char> {
         self.last_position = self.position;
-        let Some(char) = self.peek() else {
+        let mut chars = self.rest.chars();
+        let Some(char) = chars.next() else {
             if !self.end_was_read {
                 self.end_was_read = true;
                 self.position.char += 1;
             }
             return None;
         };
-        self.at += if self.starts_with("\r\n") {
-            2
-        } else {
-            self.text[self.at..].chars().next().map_or(0, char::len_utf8)
-        };
-        if char == '\n' {
+        self.rest = self.rest.strip_prefix("\r\n").unwrap_or(chars.as_str());
+        if matches!(char, '\r' | '\n') {
             self.position = Position { line: self.position.line + 1, char: 0 };
-        } else {
-            self.position.char += 1;
+            return Some('\n');
         }
+        self.position.char += 1;
         Some(char)
+    }
+
+    /// Consumes and returns the characters that satisfy `predicate`, which must reject line breaks.
+    fn read_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
+        let (mut bytes, mut count) = (0, 0);
+        for char in self.rest.chars().take_while(|&char| predicate(char)) {
+            (bytes, count) = (bytes + char.len_utf8(), count + 1);
+        }
+        if count > 0 {
+            self.position.char += count;
+            self.last_position = Position { char: self.position.char - 1, ..self.position };
+        }
+        let text;
+        (text, self.rest) = self.rest.split_at(bytes);
+        text
     }
 
     fn read_if(&mut self, expected: char) -> bool {
@@ -78,7 +96,7 @@ impl<'a> Scanner<'a> {
         found
     }
 
-    pub(crate) fn scan(&mut self) -> Lexeme {
+    pub(crate) fn scan(&mut self) -> Lexeme<'a> {
         let position = self.position;
         let token = match self.peek() {
             None => {
@@ -89,7 +107,7 @@ impl<'a> Scanner<'a> {
             Some(char) if is_name_start(char) || char == '"' => return self.scan_name(true),
             Some(char) if char.is_ascii_digit() => return self.scan_number(),
             Some('\'') => return self.scan_string(),
-            Some('.') if self.text[self.at + 1..].starts_with(|next: char| next.is_ascii_digit()) => {
+            Some('.') if self.rest[1..].starts_with(|next: char| next.is_ascii_digit()) => {
                 return self.scan_number();
             }
             Some('$') => {
@@ -98,17 +116,17 @@ impl<'a> Scanner<'a> {
                 if name.token != Token::Ident {
                     return name;
                 }
-                return Lexeme { token: Token::BoundParameter, position, text: format!("${}", name.text) };
+                return Lexeme::new(Token::BoundParameter, position, format!("${}", name.text));
             }
             Some(char) => {
                 self.read();
                 match self.scan_operator(char) {
                     Some(token) => token,
-                    None => return Lexeme { token: Token::Illegal, position, text: char.to_string() },
+                    None => return Lexeme::new(Token::Illegal, position, char.to_string()),
                 }
             }
         };
-        Lexeme { token, position, text: String::new() }
+        Lexeme::new(token, position, "")
     }
 
     /// Scans the operator that starts with the consumed `char`. Returns `None` if there is none.
@@ -159,74 +177,64 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn scan_space(&mut self) -> Lexeme {
-        let position = self.position;
-        let mut text = String::new();
-        loop {
-            match self.peek() {
-                None => {
-                    self.read();
-                    break;
-                }
-                Some(char) if is_space(char) => {
-                    self.read();
-                    text.push(char);
-                }
-                Some(_) => break,
-            }
+    fn scan_space(&mut self) -> Lexeme<'a> {
+        let (position, start) = (self.position, self.offset());
+        // This also reads EOF.
+        while self.peek().is_none_or(is_space) && self.read().is_some() {}
+        let text = self.since(start);
+        if text.bytes().any(|byte| byte == b'\r') {
+            return Lexeme::new(Token::Space, position, text.replace("\r\n", "\n").replace('\r', "\n"));
         }
-        Lexeme { token: Token::Space, position, text }
+        Lexeme::new(Token::Space, position, text)
     }
 
     /// Scans an identifier, or a keyword if `match_keywords` is set. A double-quoted string ends the
     /// identifier and replaces any text before it: `ab"cd"` scans as `cd`.
-    fn scan_name(&mut self, match_keywords: bool) -> Lexeme {
+    fn scan_name(&mut self, match_keywords: bool) -> Lexeme<'a> {
         let position = self.position;
-        let mut text = String::new();
-        loop {
-            match self.peek() {
-                None => {
-                    self.read();
-                    break;
+        let text = self.read_while(is_name_char);
+        match self.peek() {
+            None => _ = self.read(),
+            Some('"') => {
+                let quoted = self.scan_string();
+                if quoted.token != Token::String {
+                    return quoted;
                 }
-                Some('"') => {
-                    let quoted = self.scan_string();
-                    if quoted.token != Token::String {
-                        return quoted;
-                    }
-                    return Lexeme { token: Token::Ident, position, text: quoted.text };
-                }
-                Some(char) if is_name_char(char) => {
-                    self.read();
-                    text.push(char);
-                }
-                Some(_) => break,
+                return Lexeme::new(Token::Ident, position, quoted.text);
             }
+            Some(_) => {}
         }
-        if match_keywords && let Some(token) = Token::keyword(&text) {
-            return Lexeme { token, position, text: String::new() };
+        if match_keywords && let Some(token) = Token::keyword(text) {
+            return Lexeme::new(token, position, "");
         }
-        Lexeme { token: Token::Ident, position, text }
+        Lexeme::new(Token::Ident, position, text)
     }
 
     /// Scans a string delimited by the next character.
-    fn scan_string(&mut self) -> Lexeme {
+    fn scan_string(&mut self) -> Lexeme<'a> {
         let position = self.last_position;
         let quote = self.read();
-        let mut text = String::new();
+        let is_plain = |char| Some(char) != quote && !matches!(char, '\\' | '\r' | '\n');
+        let plain = self.read_while(is_plain);
+        if self.peek() == quote {
+            self.read();
+            return Lexeme::new(Token::String, position, plain);
+        }
+        let mut text = String::with_capacity(plain.len().next_power_of_two());
+        text.push_str(plain);
         loop {
             let char = self.read();
             if char == quote {
-                return Lexeme { token: Token::String, position, text };
+                return Lexeme::new(Token::String, position, text);
             }
             match char {
-                None | Some('\n') => return Lexeme { token: Token::BadString, position, text },
+                None | Some('\n') => return Lexeme::new(Token::BadString, position, text),
                 Some('\\') => match self.read() {
                     Some('n') => text.push('\n'),
                     Some(escaped @ ('\\' | '"' | '\'')) => text.push(escaped),
                     other => {
                         let text = format!("\\{}", other.map(String::from).unwrap_or_default());
-                        return Lexeme { token: Token::BadEscape, position: self.last_position, text };
+                        return Lexeme::new(Token::BadEscape, self.last_position, text);
                     }
                 },
                 Some(char) => text.push(char),
@@ -235,42 +243,32 @@ impl<'a> Scanner<'a> {
     }
 
     /// Scans an integer, a decimal number or a duration (digits followed by letters).
-    fn scan_number(&mut self) -> Lexeme {
-        let position = self.position;
-        let mut text = String::new();
-        self.take_while(&mut text, |char| char.is_ascii_digit());
-        if self.read_if('.') {
-            text.push('.');
-            self.take_while(&mut text, |char| char.is_ascii_digit());
-            return Lexeme { token: Token::Number, position, text };
-        }
-        let digits = text.len();
-        self.take_while(&mut text, is_duration_letter);
-        if text.len() == digits {
-            return Lexeme { token: Token::Integer, position, text };
-        }
-        self.take_while(&mut text, |char| is_duration_letter(char) || char.is_ascii_digit());
-        Lexeme { token: Token::Duration, position, text }
-    }
-
-    fn take_while(&mut self, text: &mut String, predicate: impl Fn(char) -> bool) {
-        while let Some(char) = self.peek().filter(|&char| predicate(char)) {
-            self.read();
-            text.push(char);
-        }
+    fn scan_number(&mut self) -> Lexeme<'a> {
+        let (position, start) = (self.position, self.offset());
+        self.read_while(|char| char.is_ascii_digit());
+        let token = if self.read_if('.') {
+            self.read_while(|char| char.is_ascii_digit());
+            Token::Number
+        } else if self.peek().is_some_and(is_duration_letter) {
+            self.read_while(|char| is_duration_letter(char) || char.is_ascii_digit());
+            Token::Duration
+        } else {
+            Token::Integer
+        };
+        Lexeme::new(token, position, self.since(start))
     }
 
     /// Scans a regex, starting at its opening slash. Unescapes `\/` and leaves other escapes unchanged.
-    pub(crate) fn scan_regex(&mut self) -> Lexeme {
+    pub(crate) fn scan_regex(&mut self) -> Lexeme<'a> {
         let position = self.last_position;
-        let bad = Lexeme { token: Token::BadRegex, position, text: String::new() };
+        let bad = Lexeme::new(Token::BadRegex, position, "");
         if self.read() != Some('/') {
             return bad;
         }
         let mut text = String::new();
         loop {
             match self.read() {
-                Some('/') => return Lexeme { token: Token::Regex, position, text },
+                Some('/') => return Lexeme::new(Token::Regex, position, text),
                 None | Some('\n') => return bad,
                 Some('\\') if self.read_if('/') => text.push('/'),
                 Some(char) => text.push(char),
@@ -306,7 +304,7 @@ mod tests {
             let lexeme = scanner.scan();
             let end = lexeme.token == Token::End;
             if lexeme.token != Token::Space {
-                tokens.push((lexeme.token, lexeme.text, lexeme.position.char));
+                tokens.push((lexeme.token, lexeme.text.into_owned(), lexeme.position.char));
             }
             if end {
                 return tokens;
@@ -356,7 +354,7 @@ mod tests {
     #[test]
     fn regex_unescapes_only_slashes() {
         let lexeme = Scanner::new(r"/a\/b\.\\c/").scan_regex();
-        assert_eq!((lexeme.token, lexeme.text.as_str()), (Token::Regex, r"a/b\.\\c"));
+        assert_eq!((lexeme.token, &*lexeme.text), (Token::Regex, r"a/b\.\\c"));
         assert_eq!(Scanner::new("/abc").scan_regex().token, Token::BadRegex);
     }
 }

@@ -1,5 +1,7 @@
 //! InfluxQL tokens and their names in error messages.
 
+use std::borrow::Cow;
+
 use super::ast::BinaryOp;
 
 /// A zero-based line and column. Error messages show them one-based.
@@ -11,15 +13,19 @@ pub(crate) struct Position {
 
 /// A token with its position and text.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Lexeme {
+pub(crate) struct Lexeme<'a> {
     pub token: Token,
     pub position: Position,
     /// The unescaped content of names, strings, numbers, durations and regexes; empty for keywords and
-    /// operators.
-    pub text: String,
+    /// operators. It is borrowed from the query unless it differs from it.
+    pub text: Cow<'a, str>,
 }
 
-impl Lexeme {
+impl<'a> Lexeme<'a> {
+    pub(crate) fn new(token: Token, position: Position, text: impl Into<Cow<'a, str>>) -> Self {
+        Self { token, position, text: text.into() }
+    }
+
     /// Returns whether this is the identifier `word`, ignoring case. Such words are not reserved.
     pub(crate) fn is_word(&self, word: &str) -> bool {
         self.token == Token::Ident && self.text.eq_ignore_ascii_case(word)

@@ -342,7 +342,7 @@ impl Parser<'_> {
         let (name, database) = self.parse_name_on_database()?;
         let dot = self.next_raw();
         if dot.token != Token::Dot {
-            return Err(ParseError::expected(&dot, &["."]));
+            return Err(ParseError::expected(dot, &["."]));
         }
         Ok((name, database, self.parse_ident()?))
     }

@@ -76,10 +76,10 @@ impl Parser<'_> {
                 match next.token {
                     Token::OpenParen => return self.parse_call("distinct".into()),
                     Token::Space => Expr::Distinct(self.parse_ident()?),
-                    _ => return Err(ParseError::expected(&next, &["(", "identifier"])),
+                    _ => return Err(ParseError::expected(next, &["(", "identifier"])),
                 }
             }
-            Token::String => Expr::String(lexeme.text),
+            Token::String => Expr::String(lexeme.text.into_owned()),
             Token::Number => match lexeme.text.parse() {
                 Ok(number) => Expr::Number(number),
                 Err(_) => return Err(ParseError::at(lexeme.position, "unable to parse number")),
@@ -100,7 +100,7 @@ impl Parser<'_> {
                 Some(DataType::Tag) => WildcardKind::Tag,
                 Some(_) => WildcardKind::Field,
             }),
-            Token::Regex => Expr::Regex(self.compile_regex(lexeme.text, lexeme.position)?),
+            Token::Regex => Expr::Regex(self.compile_regex(lexeme.text.into_owned(), lexeme.position)?),
             Token::BoundParameter => return Err(self.parameter_error(&lexeme.text[1..])),
             Token::Add | Token::Subtract => return self.parse_signed(lexeme.token == Token::Subtract),
             _ => return Err(ParseError::expected(&lexeme, &["identifier", "string", "number", "bool"])),
@@ -172,7 +172,7 @@ impl Parser<'_> {
         }
         let end = self.next_raw();
         if end.token != Token::CloseParen {
-            return Err(ParseError::expected(&end, &[")"]));
+            return Err(ParseError::expected(end, &[")"]));
         }
         Ok((args, height_max))
     }
@@ -200,7 +200,7 @@ impl Parser<'_> {
         };
         if data_type.is_none() {
             let expected = ["float", "integer", "unsigned", "string", "boolean", "field", "tag"];
-            return Err(ParseError::expected(&lexeme, &expected));
+            return Err(ParseError::expected(lexeme, &expected));
         }
         Ok(VarRef { name, data_type })
     }
@@ -215,7 +215,7 @@ impl Parser<'_> {
         match lexeme.token {
             Token::Field => Ok(Some(DataType::AnyField)),
             Token::Tag => Ok(Some(DataType::Tag)),
-            _ => Err(ParseError::expected(&lexeme, &["field", "tag"])),
+            _ => Err(ParseError::expected(lexeme, &["field", "tag"])),
         }
     }
 

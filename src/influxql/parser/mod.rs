@@ -13,6 +13,8 @@ mod expression;
 mod select;
 mod show;
 
+use std::collections::VecDeque;
+
 use super::ast::*;
 use super::budget::MemoryBudget;
 use super::duration::{parse_duration, parse_months};
@@ -71,10 +73,8 @@ pub fn check_size(operands: usize, regexes: usize) -> Result<()> {
 struct Parser<'a> {
     scanner: Scanner<'a>,
     parameters: &'a Parameters,
-    /// The last tokens, newest last.
-    recent: Vec<Lexeme>,
-    /// The byte offset of each token in `recent`.
-    recent_offsets: Vec<usize>,
+    /// The last tokens with their byte offsets, newest last.
+    recent: VecDeque<(Lexeme<'a>, usize)>,
     /// Number of tokens in `recent` that have been unread.
     unread_count: usize,
     /// The current nesting depth, limited to `DEPTH_MAX`.
@@ -109,8 +109,7 @@ impl<'a> Parser<'a> {
         Self {
             scanner,
             parameters,
-            recent: Vec::with_capacity(RECENT_MAX + 1),
-            recent_offsets: Vec::with_capacity(RECENT_MAX + 1),
+            recent: VecDeque::with_capacity(RECENT_MAX),
             unread_count: 0,
             depth: 0,
             nodes: 0,
@@ -124,48 +123,52 @@ impl<'a> Parser<'a> {
     // ------------------------------------------------------------------------------------------------ tokens
 
     /// Returns the next token, including whitespace and comments.
-    fn next_raw(&mut self) -> Lexeme {
+    fn next_raw(&mut self) -> &Lexeme<'a> {
         self.next_with(Scanner::scan)
     }
 
-    fn next_with(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme) -> Lexeme {
-        if self.unread_count > 0 {
-            self.unread_count -= 1;
-            return self.recent[self.recent.len() - 1 - self.unread_count].clone();
+    #[inline]
+    fn next_with(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme<'a>) -> &Lexeme<'a> {
+        match self.unread_count.checked_sub(1) {
+            Some(count) => self.unread_count = count,
+            None => self.scan_into_recent(scan),
         }
+        &self.recent[self.recent.len() - 1 - self.unread_count].0
+    }
+
+    fn scan_into_recent(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme<'a>) {
         let (first_char, offset) = (self.scanner.peek(), self.scanner.offset());
         let mut lexeme = scan(&mut self.scanner);
+        let mut text_bytes = string_bytes(lexeme.text.len());
         if lexeme.token == Token::BoundParameter
             && let Some(parameter) = self.parameters.get(&lexeme.text[1..])
         {
             let (token, text) = parameter.token();
             // An invalid parameter is not substituted. The expression parser reports it.
             if token != Token::BoundParameter {
-                (lexeme.token, lexeme.text) = (token, text);
+                text_bytes = text.capacity();
+                (lexeme.token, lexeme.text) = (token, text.into());
             }
         }
         if !matches!(lexeme.token, Token::Space | Token::Comment) {
-            self.budget.charge(TOKEN_BYTES + 2 * lexeme.text.capacity());
+            self.budget.charge(TOKEN_BYTES + 2 * text_bytes);
             if self.budget.is_exceeded() {
                 lexeme.token = Token::End;
             }
         }
         self.track_secrets(&lexeme, first_char);
         if self.recent.len() == RECENT_MAX {
-            self.recent.remove(0);
-            self.recent_offsets.remove(0);
+            self.recent.pop_front();
         }
-        self.recent.push(lexeme.clone());
-        self.recent_offsets.push(offset);
-        lexeme
+        self.recent.push_back((lexeme, offset));
     }
 
     /// Returns the byte offset of the token that caused `error`, or of an earlier one.
     fn offset_of(&self, error: &ParseError) -> usize {
-        let consumed = &self.recent[..self.recent.len().saturating_sub(self.unread_count)];
-        let quoted = consumed.iter().position(|lexeme| error.quotes(lexeme.position));
-        let last = consumed.iter().rposition(|lexeme| !matches!(lexeme.token, Token::Space | Token::Comment));
-        self.recent_offsets.get(quoted.or(last).unwrap_or(0)).copied().unwrap_or(0)
+        let consumed = || self.recent.range(..self.recent.len().saturating_sub(self.unread_count));
+        let quoted = consumed().find(|(lexeme, _)| error.quotes(lexeme.position));
+        let last = consumed().rfind(|(lexeme, _)| !matches!(lexeme.token, Token::Space | Token::Comment));
+        quoted.or(last).or(self.recent.front()).map_or(0, |(_, offset)| *offset)
     }
 
     /// Records the positions of quoted values and bound parameters in a clause that takes a secret, so that
@@ -180,7 +183,7 @@ impl<'a> Parser<'a> {
             // The rest of a secret that contains an unescaped quote.
             Token::Ident | Token::Integer
                 if self.secrets.last().is_some_and(|secret| {
-                    self.recent.last().is_some_and(|last| last.position == *secret)
+                    self.recent.back().is_some_and(|(last, _)| last.position == *secret)
                 }) =>
             {
                 self.secrets.push(lexeme.position);
@@ -190,11 +193,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the next token, skipping whitespace and comments.
-    fn next(&mut self) -> Lexeme {
+    fn next(&mut self) -> Lexeme<'a> {
         loop {
             let lexeme = self.next_raw();
             if !matches!(lexeme.token, Token::Space | Token::Comment) {
-                return lexeme;
+                return lexeme.clone();
             }
         }
     }
@@ -224,13 +227,14 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the next token. Unlike `next` and `unread`, this leaves the whitespace before it.
-    fn peek_token(&self) -> Lexeme {
+    fn peek_token(&self) -> Lexeme<'a> {
         self.lookahead()()
     }
 
     /// Returns a function that yields the following tokens without consuming them.
-    fn lookahead(&self) -> impl FnMut() -> Lexeme {
-        let mut unread = self.recent[self.recent.len() - self.unread_count..].iter().cloned();
+    fn lookahead(&self) -> impl FnMut() -> Lexeme<'a> {
+        let mut unread =
+            self.recent.range(self.recent.len() - self.unread_count..).map(|(lexeme, _)| lexeme.clone());
         let mut scanner = self.scanner.clone();
         move || loop {
             let lexeme = unread.next().unwrap_or_else(|| scanner.scan());
@@ -255,7 +259,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the next token, which must be `token`. The error calls it `description`.
-    fn next_of(&mut self, token: Token, description: &'static str) -> Result<Lexeme> {
+    fn next_of(&mut self, token: Token, description: &'static str) -> Result<Lexeme<'a>> {
         let lexeme = self.next();
         if lexeme.token == token { Ok(lexeme) } else { Err(ParseError::expected(&lexeme, &[description])) }
     }
@@ -309,11 +313,11 @@ impl<'a> Parser<'a> {
     // ------------------------------------------------------------------------------------------- small rules
 
     fn parse_ident(&mut self) -> Result<String> {
-        Ok(self.next_of(Token::Ident, "identifier")?.text)
+        Ok(self.next_of(Token::Ident, "identifier")?.text.into_owned())
     }
 
     fn parse_string(&mut self) -> Result<String> {
-        Ok(self.next_of(Token::String, "string")?.text)
+        Ok(self.next_of(Token::String, "string")?.text.into_owned())
     }
 
     /// Parses a replication factor.
@@ -362,18 +366,18 @@ impl<'a> Parser<'a> {
         }
         match self.peek_char() {
             Some('$') => {
-                let lexeme = self.next_raw();
+                let token = self.next_raw().token;
                 self.unread();
-                if lexeme.token != Token::Regex {
+                if token != Token::Regex {
                     return Ok(None);
                 }
             }
             Some('/') if !self.scanner.starts_with("/*") => {}
             _ => return Ok(None),
         }
-        let lexeme = self.next_with(Scanner::scan_regex);
+        let lexeme = self.next_with(Scanner::scan_regex).clone();
         match lexeme.token {
-            Token::Regex => Ok(Some(self.compile_regex(lexeme.text, lexeme.position)?)),
+            Token::Regex => Ok(Some(self.compile_regex(lexeme.text.into_owned(), lexeme.position)?)),
             Token::BadRegex => Err(ParseError::at(lexeme.position, "bad regex: ")),
             _ => Err(ParseError::expected(&lexeme, &["regex"])),
         }
@@ -472,6 +476,11 @@ impl<'a> Parser<'a> {
             }
         }
     }
+}
+
+/// Returns the capacity of a string that has grown to `length` bytes by doubling.
+fn string_bytes(length: usize) -> usize {
+    if length == 0 { 0 } else { length.next_power_of_two().max(8) }
 }
 
 fn too_deep() -> ParseError {
