@@ -304,10 +304,12 @@ impl Expr {
 
 /// Joins operands with an associative operator into a tree of logarithmic height, or returns `None` if there
 /// are none. Use it instead of a fold, whose tree can overflow the stack when it is walked or dropped.
-pub fn balanced_tree<T>(mut operands: Vec<T>, join: &impl Fn(T, T) -> T) -> Option<T> {
-    if operands.len() < 2 {
-        return operands.pop();
+pub fn balanced_tree<T>(operands: Vec<T>, join: &impl Fn(T, T) -> T) -> Option<T> {
+    fn take<T>(count: usize, rest: &mut std::vec::IntoIter<T>, join: &impl Fn(T, T) -> T) -> Option<T> {
+        if count < 2 {
+            return rest.next();
+        }
+        Some(join(take(count.div_ceil(2), rest, join)?, take(count / 2, rest, join)?))
     }
-    let right = operands.split_off(operands.len().div_ceil(2));
-    Some(join(balanced_tree(operands, join)?, balanced_tree(right, join)?))
+    take(operands.len(), &mut operands.into_iter(), join)
 }

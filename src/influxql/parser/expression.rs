@@ -1,5 +1,8 @@
 //! Parses expressions as a flat sequence of operands and operators, then groups them by precedence.
 
+use std::iter::Peekable;
+use std::vec::IntoIter;
+
 use super::*;
 
 /// An operand, and the height of its tree.
@@ -179,7 +182,8 @@ impl Parser<'_> {
 
     /// Parses `a`, `a.b` or `a::float`.
     fn parse_var_ref(&mut self) -> Result<VarRef> {
-        let name = self.parse_segments()?.join(".");
+        let name =
+            self.parse_segments()?.into_iter().reduce(|name, next| name + "." + &next).unwrap_or_default();
         if self.next_raw().token != Token::DoubleColon {
             self.unread();
             return Ok(VarRef { name, data_type: None });
@@ -242,35 +246,31 @@ pub(super) fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operan
 /// Builds a tree from a sequence of operands. Arithmetic and comparison operators (precedence 5 to 3) group
 /// left to right. Chains of AND and OR become balanced trees, so that long conditions stay within
 /// `DEPTH_MAX`.
-fn group_by_precedence(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Operand> {
-    for precedence in (3..=5).rev() {
-        if !operators.iter().any(|op| op.precedence() == precedence) {
-            continue;
-        }
-        let mut rest = operands.into_iter();
-        let mut grouped: Vec<Operand> = rest.next().into_iter().collect();
-        let mut remaining_operators = Vec::new();
-        for (op, right) in operators.into_iter().zip(rest) {
-            if op.precedence() == precedence {
-                let left = grouped.pop().expect("every operator has an operand before it");
-                grouped.push(join(op, left, right)?);
-            } else {
-                remaining_operators.push(op);
-                grouped.push(right);
+fn group_by_precedence(operands: Vec<Operand>, operators: Vec<BinaryOp>) -> Result<Operand> {
+    let (expr, height) = group_from(0, &mut operands.into_iter(), &mut operators.into_iter().peekable())?;
+    check_depth(expr, height)
+}
+
+/// Groups operands up to the first operator whose precedence is below `precedence_min`.
+fn group_from(
+    precedence_min: u8,
+    operands: &mut IntoIter<Operand>,
+    operators: &mut Peekable<IntoIter<BinaryOp>>,
+) -> Result<Operand> {
+    let mut left = operands.next().expect("every operator has two operands");
+    while let Some(op) = operators.next_if(|op| op.precedence() >= precedence_min) {
+        let right = group_from(op.precedence() + 1, operands, operators)?;
+        left = if matches!(op, BinaryOp::And | BinaryOp::Or) {
+            let mut chain = vec![left, right];
+            while operators.next_if_eq(&op).is_some() {
+                chain.push(group_from(op.precedence() + 1, operands, operators)?);
             }
-        }
-        (operands, operators) = (grouped, remaining_operators);
+            balance(op, chain)?
+        } else {
+            join(op, left, right)?
+        };
     }
-    let mut terms = Vec::new();
-    let mut factors = Vec::new();
-    let mut operators = operators.into_iter();
-    for operand in operands {
-        factors.push(operand);
-        if operators.next() != Some(BinaryOp::And) {
-            terms.push(balance(BinaryOp::And, std::mem::take(&mut factors))?);
-        }
-    }
-    balance(BinaryOp::Or, terms)
+    Ok(left)
 }
 
 /// Builds a tree of logarithmic height from a chain of one associative operator.
