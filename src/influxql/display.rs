@@ -6,16 +6,22 @@
 use std::fmt::{Display, Formatter, Result, Write};
 
 use super::ast::*;
-use super::duration::{SECOND, format_duration, format_duration_go};
+use super::duration::{SECOND, format_duration, format_duration_go, in_largest_unit};
 use super::redact::redact_url;
 use super::scanner::{is_name_char, is_name_start};
 use super::token::Token;
 
 /// Double-quotes `name` if it is a keyword or not a bare identifier.
 pub fn quote_ident(name: &str) -> String {
-    let is_bare =
-        name.starts_with(is_name_start) && name.chars().all(is_name_char) && Token::keyword(name).is_none();
-    if is_bare { name.to_string() } else { quoted(name, '"') }
+    if is_bare(name) { name.to_string() } else { quoted(name, '"') }
+}
+
+fn write_ident(f: &mut Formatter<'_>, name: &str) -> Result {
+    if is_bare(name) { f.write_str(name) } else { f.write_str(&quoted(name, '"')) }
+}
+
+fn is_bare(name: &str) -> bool {
+    name.starts_with(is_name_start) && name.chars().all(is_name_char) && Token::keyword(name).is_none()
 }
 
 /// Returns `text` as a single-quoted string literal.
@@ -57,7 +63,7 @@ fn write_list(f: &mut Formatter<'_>, items: impl IntoIterator<Item: Display>) ->
         if at > 0 {
             f.write_str(", ")?;
         }
-        write!(f, "{item}")?;
+        item.fmt(f)?;
     }
     Ok(())
 }
@@ -92,7 +98,7 @@ impl Display for Query {
             if at > 0 {
                 f.write_str(";\n")?;
             }
-            write!(f, "{statement}")?;
+            statement.fmt(f)?;
         }
         Ok(())
     }
@@ -101,7 +107,7 @@ impl Display for Query {
 impl Display for Statement {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
-            Self::Select(select) => write!(f, "{select}"),
+            Self::Select(select) => select.fmt(f),
             Self::Explain(explain) => {
                 let keyword = match explain.kind {
                     ExplainKind::Plan => "",
@@ -130,7 +136,7 @@ impl Display for Statement {
             Self::DropLoss { id: Some(id) } => write!(f, "DROP LOSS {id}"),
             Self::DropLoss { id: None } => f.write_str("DROP LOSS ALL"),
             Self::DropServer { id } => write!(f, "DROP SERVER {id}"),
-            Self::CreateDatabase(create) => write!(f, "{create}"),
+            Self::CreateDatabase(create) => create.fmt(f),
             Self::RenameDatabase { name, new_name } => {
                 write!(f, "ALTER DATABASE {} RENAME TO {}", quote_ident(name), quote_ident(new_name))
             }
@@ -139,12 +145,12 @@ impl Display for Statement {
                 write!(f, "ALTER RETENTION POLICY {name} ON {database} RENAME TO {new_name}")
             }
             Self::DropDatabase { name } => write!(f, "DROP DATABASE {}", quote_ident(name)),
-            Self::CreateRetentionPolicy(create) => write!(f, "{create}"),
-            Self::AlterRetentionPolicy(alter) => write!(f, "{alter}"),
+            Self::CreateRetentionPolicy(create) => create.fmt(f),
+            Self::AlterRetentionPolicy(alter) => alter.fmt(f),
             Self::DropRetentionPolicy { name, database } => {
                 write!(f, "DROP RETENTION POLICY {} ON {}", quote_ident(name), quote_ident(database))
             }
-            Self::CreateContinuousQuery(create) => write!(f, "{create}"),
+            Self::CreateContinuousQuery(create) => create.fmt(f),
             Self::DropContinuousQuery { name, database } => {
                 write!(f, "DROP CONTINUOUS QUERY {} ON {}", quote_ident(name), quote_ident(database))
             }
@@ -193,7 +199,7 @@ impl Display for Statement {
                 f.write_str("SHOW RETENTION POLICIES")?;
                 write_on_clause(f, database)
             }
-            Self::ShowMeasurements(show) => write!(f, "{show}"),
+            Self::ShowMeasurements(show) => show.fmt(f),
             Self::ShowSeries(show) => {
                 f.write_str("SHOW SERIES")?;
                 write_on_clause(f, &show.database)?;
@@ -228,7 +234,7 @@ impl Display for Statement {
                 write_clause(f, " ORDER BY ", &show.sort_fields)?;
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
-            Self::ShowCardinality(show) => write!(f, "{show}"),
+            Self::ShowCardinality(show) => show.fmt(f),
             Self::ShowContinuousQueries => f.write_str("SHOW CONTINUOUS QUERIES"),
             Self::ShowSubscriptions => f.write_str("SHOW SUBSCRIPTIONS"),
             Self::ShowShards => f.write_str("SHOW SHARDS"),
@@ -291,7 +297,7 @@ impl Display for SelectStatement {
 
 impl Display for Field {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "{}", self.expr)?;
+        self.expr.fmt(f)?;
         match &self.alias {
             _ if self.keeps_names() => f.write_str(" AS *"),
             Some(alias) => write!(f, " AS {}", quote_ident(alias)),
@@ -308,14 +314,14 @@ impl Display for SeriesSortField {
 
 impl Display for Dimension {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "{}", self.expr)
+        self.expr.fmt(f)
     }
 }
 
 impl Display for Source {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
-            Self::Measurement(measurement) => write!(f, "{measurement}"),
+            Self::Measurement(measurement) => measurement.fmt(f),
             Self::Subquery(select) => write!(f, "({select})"),
         }
     }
@@ -327,14 +333,14 @@ impl Display for Measurement {
             write!(f, "{}.", quote_ident(database))?;
         }
         if let Some(policy) = &self.retention_policy {
-            f.write_str(&quote_ident(policy))?;
+            write_ident(f, policy)?;
         }
         if self.database.is_some() || self.retention_policy.is_some() {
             f.write_char('.')?;
         }
         match &self.name {
-            MeasurementName::Name(name) => f.write_str(&quote_ident(name)),
-            MeasurementName::Regex(regex) => write!(f, "{regex}"),
+            MeasurementName::Name(name) => write_ident(f, name),
+            MeasurementName::Regex(regex) => regex.fmt(f),
             MeasurementName::BackReference => f.write_str(":MEASUREMENT"),
         }
     }
@@ -357,7 +363,7 @@ impl Display for Regex {
 
 impl Display for VarRef {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str(&quote_ident(&self.name))?;
+        write_ident(f, &self.name)?;
         match self.data_type {
             Some(data_type) => write!(f, "::{}", data_type.name()),
             None => Ok(()),
@@ -374,8 +380,12 @@ impl Display for Call {
             _ => {}
         }
         // `distinct` is a keyword that may begin a call.
-        let name = if self.name == "distinct" { self.name.clone() } else { quote_ident(&self.name) };
-        write!(f, "{name}(")?;
+        if self.name == "distinct" {
+            f.write_str(&self.name)?;
+        } else {
+            write_ident(f, &self.name)?;
+        }
+        f.write_char('(')?;
         write_list(f, &self.args)?;
         f.write_char(')')
     }
@@ -397,18 +407,22 @@ fn write_case(f: &mut Formatter<'_>, arguments: &[Expr]) -> Result {
 impl Display for Expr {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
-            Self::VarRef(var) => write!(f, "{var}"),
-            Self::Call(call) => write!(f, "{call}"),
+            Self::VarRef(var) => var.fmt(f),
+            Self::Call(call) => call.fmt(f),
             Self::Binary(binary) => match (binary.left.arguments_of(IS_NULL), &binary.right) {
                 (Some([value]), Self::Boolean(true)) => write!(f, "{value} IS NULL"),
                 (Some([value]), Self::Boolean(false)) => write!(f, "{value} IS NOT NULL"),
-                _ => write!(f, "{} {} {}", binary.left, binary.op.symbol(), binary.right),
+                _ => {
+                    binary.left.fmt(f)?;
+                    [" ", binary.op.symbol(), " "].into_iter().try_for_each(|text| f.write_str(text))?;
+                    binary.right.fmt(f)
+                }
             },
             Self::Paren(inner) => write!(f, "({inner})"),
             Self::Wildcard(WildcardKind::All) => f.write_char('*'),
             Self::Wildcard(WildcardKind::Field) => f.write_str("*::field"),
             Self::Wildcard(WildcardKind::Tag) => f.write_str("*::tag"),
-            Self::Regex(regex) => write!(f, "{regex}"),
+            Self::Regex(regex) => regex.fmt(f),
             Self::Distinct(name) => write!(f, "DISTINCT {}", quote_ident(name)),
             Self::Number(number) => {
                 let text = number.to_string();
@@ -419,7 +433,11 @@ impl Display for Expr {
             Self::Unsigned(unsigned) => write!(f, "{unsigned}"),
             Self::String(text) => f.write_str(&quote_string(text)),
             Self::Boolean(boolean) => write!(f, "{boolean}"),
-            Self::Duration(duration) => f.write_str(&format_duration(*duration)),
+            Self::Duration(duration) => {
+                let (count, unit) = in_largest_unit(*duration);
+                write!(f, "{count}")?;
+                f.write_str(unit)
+            }
             Self::Months(months) if months % 12 == 0 => write!(f, "{}y", months / 12),
             Self::Months(months) => write!(f, "{months}mo"),
             Self::Time(nanoseconds) => write!(f, "'{}'", rfc3339(*nanoseconds)),
@@ -460,7 +478,7 @@ impl Display for ShowMeasurements {
 impl Display for NameOrAll {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
-            Self::Name(name) => f.write_str(&quote_ident(name)),
+            Self::Name(name) => write_ident(f, name),
             Self::All => f.write_char('*'),
         }
     }

@@ -73,8 +73,14 @@ const UNITS: [(&str, i64); 9] = [
 
 /// Formats a duration in the largest unit that divides it evenly: `90m`, `2w`, `0s`.
 pub(crate) fn format_duration(nanoseconds: i64) -> String {
+    let (count, unit) = in_largest_unit(nanoseconds);
+    format!("{count}{unit}")
+}
+
+/// Returns the count and the unit that [`format_duration`] shows.
+pub(crate) fn in_largest_unit(nanoseconds: i64) -> (i64, &'static str) {
     if nanoseconds == 0 {
-        return "0s".into();
+        return (0, "s");
     }
     let units = [
         (WEEK, "w"),
@@ -87,10 +93,10 @@ pub(crate) fn format_duration(nanoseconds: i64) -> String {
     ];
     for (unit, name) in units {
         if nanoseconds % unit == 0 {
-            return format!("{}{name}", nanoseconds / unit);
+            return (nanoseconds / unit, name);
         }
     }
-    format!("{nanoseconds}ns")
+    (nanoseconds, "ns")
 }
 
 /// Formats a duration as Go does, for SHOW RETENTION POLICIES and SHOW QUERIES: `168h0m0s`, `1m30s`, `1.5ms`,
