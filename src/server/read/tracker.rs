@@ -43,8 +43,8 @@ pub(crate) enum AdmissionClass {
 }
 
 struct RunningQuery {
-    /// Empty until the query first yields.
-    text: String,
+    /// `None` until the query first yields.
+    text: Option<Rc<str>>,
     database: String,
     started_ns: u64,
     context: QueryContext,
@@ -70,9 +70,9 @@ impl Drop for QueryGuard {
 impl QueryGuard {
     /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
     /// it cannot be listed earlier.
-    pub(crate) fn set_text(&self, text: String) {
+    pub(crate) fn set_text(&self, text: Rc<str>) {
         if let Some(query) = self.inner.running_queries.borrow_mut().get_mut(&self.id) {
-            query.text = text;
+            query.text = Some(text);
         }
     }
 }
@@ -111,8 +111,7 @@ impl Tracker {
         }
         let id = inner.next_id.get();
         inner.next_id.set(id + inner.id_step);
-        let (text, database) = (String::new(), database.to_owned());
-        let query = RunningQuery { text, database, started_ns: now_ns, context };
+        let query = RunningQuery { text: None, database: database.to_owned(), started_ns: now_ns, context };
         inner.running_queries.borrow_mut().insert(id, query);
         let is_counted = class != AdmissionClass::Exempt;
         if is_counted {
@@ -125,7 +124,7 @@ impl Tracker {
         let running = self.0.running_queries.borrow();
         let info = |(id, query): (&u64, &RunningQuery)| QueryInfo {
             id: *id,
-            text: query.text.clone(),
+            text: query.text.as_deref().unwrap_or_default().to_owned(),
             database: query.database.clone(),
             duration_ns: now_ns.saturating_sub(query.started_ns),
             is_killed: query.context.is_canceled(),
@@ -165,7 +164,7 @@ mod tests {
         let tracker = Tracker::new(1, SharedAtomics::new(3), 0);
         let context = QueryContext::new(Limits::default());
         let first = tracker.begin("db", context.clone(), 10, AdmissionClass::Normal).unwrap();
-        first.set_text("SELECT 1".to_owned());
+        first.set_text("SELECT 1".into());
         let other = QueryContext::new(Limits::default());
         let second = tracker.begin("db", other, 20, AdmissionClass::Normal).unwrap();
         assert_eq!((first.id, second.id), (2, 5));

@@ -4,6 +4,8 @@
 //! the configured limits. SELECT uses the read path, and also the write path if it has an INTO clause. Other
 //! statements go to [`execute`](super::execute). Results are streamed to the sink in chunks.
 
+use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -52,6 +54,9 @@ const NO_LEASE_WARNING: &str =
 
 /// Maximum length of a statement in query listings and logs.
 const DISPLAY_BYTES_MAX: usize = 16 << 10;
+
+/// Most statements of a dashboard are shorter than this.
+const TYPICAL_DISPLAY_BYTES: usize = 256;
 
 /// Length of the statement prefix by which statistics are grouped.
 const STATS_KEY_BYTES_MAX: usize = 1 << 10;
@@ -323,10 +328,11 @@ impl Executor {
             _ => AdmissionClass::Normal,
         };
         let tracked = inner.tracker.begin(&request.database, query_context.clone(), started_ns, admission)?;
+        let text = LazyCell::new(|| Rc::<str>::from(display_text(statement)));
         if admission == AdmissionClass::Exempt {
             // Other statements format their text only once they have to wait. Set it now here, because SHOW
             // QUERIES lists itself.
-            tracked.set_text(display_text(statement));
+            tracked.set_text(Rc::clone(&*text));
         }
         let counters = inner.cores.counters();
         counters::add(&counters.queries_executed, 1);
@@ -352,7 +358,7 @@ impl Executor {
             std::future::pending().await
         };
         let execution = futures_lite::future::or(execution, deadline);
-        let result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
+        let result = on_first_pending(execution, || tracked.set_text(Rc::clone(&*text))).await;
         let elapsed_ns = runtime.monotonic_ns() - started_ns;
         counters.record_query_duration(elapsed_ns);
         counters::add(&counters.query_memory_bytes, query_context.peak_bytes());
@@ -360,26 +366,26 @@ impl Executor {
         if admission != AdmissionClass::Exempt {
             let (memory_bytes, is_failed) = (query_context.peak_bytes(), result.is_err());
             let ended_ms = runtime.wall_ns() / 1_000_000;
-            let text = truncated_text(statement, STATS_KEY_BYTES_MAX);
+            let key = truncated(&text, STATS_KEY_BYTES_MAX);
             let retention_policy = &request.retention_policy;
             let execution =
                 Execution { retention_policy, duration_ns: elapsed_ns, memory_bytes, is_failed, ended_ms };
-            let example = || (!has_secret(statement)).then(|| display_text(statement));
-            inner.statistics.record(&request.database, &text, &execution, example);
+            let example = || (!has_secret(statement)).then(|| text.to_string());
+            inner.statistics.record(&request.database, &key, &execution, example);
         }
         if inner.log_after.is_some_and(|after| elapsed_ns > after.as_nanos() as u64) {
             let (took_ms, memory_bytes) = (elapsed_ns / 1_000_000, query_context.peak_bytes());
-            let query = display_text(statement);
+            let query: &str = &text;
             tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
         }
         match &result {
             Err(QueryError::Overloaded) => counters::add(&counters.queries_refused, 1),
             Err(QueryError::Timeout) if inner.log_timeouts => {
-                let query = display_text(statement);
+                let query: &str = &text;
                 tracing::warn!(%query, database = %request.database, "query timed out");
             }
             Err(QueryError::Killed) if inner.log_kills => {
-                let query = display_text(statement);
+                let query: &str = &text;
                 tracing::info!(%query, database = %request.database, "query was killed");
             }
             _ => {}
@@ -621,30 +627,30 @@ fn waits_for_leases(statement: &Statement) -> bool {
 
 /// Formats a statement for listings and logs, without passwords and truncated if it is long.
 fn display_text(statement: &Statement) -> String {
-    truncated_text(statement, DISPLAY_BYTES_MAX)
-}
-
-fn truncated_text(statement: &Statement, bytes_max: usize) -> String {
-    let mut text = TruncatingWriter { text: String::new(), bytes_max };
+    let mut text = TruncatingWriter(String::with_capacity(TYPICAL_DISPLAY_BYTES));
     // The writer returns an error to stop formatting at the limit.
     let _ = write!(text, "{statement}");
-    text.text
+    text.0
 }
 
-struct TruncatingWriter {
-    text: String,
-    bytes_max: usize,
+/// Cuts `text` off after `bytes_max`, and then appends an ellipsis.
+fn truncated(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    match text.len() <= bytes_max {
+        true => text.into(),
+        false => format!("{}…", &text[..text.floor_char_boundary(bytes_max)]).into(),
+    }
 }
+
+struct TruncatingWriter(String);
 
 impl fmt::Write for TruncatingWriter {
     fn write_str(&mut self, more: &str) -> fmt::Result {
-        let remaining = self.bytes_max - self.text.len();
+        let remaining = DISPLAY_BYTES_MAX - self.0.len();
         if more.len() <= remaining {
-            self.text.push_str(more);
+            self.0.push_str(more);
             return Ok(());
         }
-        self.text.push_str(&more[..more.floor_char_boundary(remaining)]);
-        self.text.push('…');
+        self.0.push_str(&truncated(more, remaining));
         Err(fmt::Error)
     }
 }
