@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,8 +103,8 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
     ) -> LocalFuture<()> {
         let server = Rc::clone(self);
         Box::pin(async move {
-            // Stops as soon as the caller drops its stream.
-            until_cancelled(server.send_batches(request, account, batches), cancel).await;
+            // Stops as soon as the caller drops its stream. The box saves several copies of a large future.
+            until_cancelled(Box::pin(server.send_batches(request, account, batches)), cancel).await;
         })
     }
 }
@@ -405,7 +405,8 @@ impl<D: Disk> Server<D> {
     async fn open_scan(&self, request: ScanRequest, account: QueryAccount) -> Result<Box<dyn OnDemandScan>> {
         let mut charge = Reservation::from(account);
         charge.cover(size_of::<Scan<D>>() as u64 + SHARD_READ_BYTES * request.shards.len() as u64)?;
-        let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
+        let sources =
+            self.unless_moved(&request.shards, pin!(self.store.read_views(&request.shards))).await?;
         let scan = Scan::<D>::start(sources, request, Some(charge.sibling())).await?;
         Ok(Box::new(LocalScan { scan, _charge: charge }))
     }
