@@ -1,7 +1,5 @@
 //! Percent-decoded request parameters, from the query string or a form body.
 
-use percent_encoding::percent_decode;
-
 use crate::error::ApiError;
 
 /// Boolean parameters that turn on a protection, and are therefore parsed strictly: an invalid value is an
@@ -95,10 +93,13 @@ pub(super) fn trim_query(value: &str) -> &str {
 
 /// Returns whether two hex digits follow every percent sign.
 fn has_valid_escapes(text: &str) -> bool {
-    let is_valid_escape = |(at, _): (usize, &str)| {
-        text.as_bytes().get(at + 1..at + 3).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    };
-    text.match_indices('%').all(is_valid_escape)
+    text.as_bytes().split(|byte| *byte == b'%').skip(1).all(|rest| hex_byte(rest).is_some())
+}
+
+/// Returns the value of the two hex digits that `text` starts with.
+fn hex_byte(text: &[u8]) -> Option<u8> {
+    let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
+    Some((16 * digit(0)? + digit(1)?) as u8)
 }
 
 /// Decodes `%41` and `+`. Invalid escapes are left unchanged, and invalid UTF-8 becomes U+FFFD.
@@ -106,13 +107,15 @@ pub(crate) fn decode(text: &str) -> String {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return text.to_owned();
     }
-    // Decoding between the plus signs needs one allocation, and keeps `%2B` apart from them.
-    let mut out = Vec::with_capacity(text.len());
-    for (index, part) in text.as_bytes().split(|byte| *byte == b'+').enumerate() {
-        if index > 0 {
-            out.push(b' ');
-        }
-        out.extend(percent_decode(part));
+    let (mut out, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
+    while let [first, others @ ..] = rest {
+        let byte;
+        (byte, rest) = match *first {
+            b'+' => (b' ', others),
+            b'%' if let Some(byte) = hex_byte(others) => (byte, &others[2..]),
+            byte => (byte, others),
+        };
+        out.push(byte);
     }
     String::from_utf8(out).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
