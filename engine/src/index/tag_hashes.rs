@@ -62,13 +62,20 @@ pub(crate) async fn retain_candidates(
         let Some(name) = required_tag(condition, &mut hashes).filter(|name| *name != MEASUREMENT) else {
             continue;
         };
-        let mut accepted = Box::new([0; HASH_SET_WORDS]);
-        for hash in hashes.into_iter().chain([UNKNOWN]) {
-            accepted[usize::from(hash / 64)] |= 1 << (hash % 64);
-        }
+        // A single hash needs no bitmap, which takes longer to clear than a few hundred series take to test.
+        let bitmap = (hashes.len() != 1).then(|| hash_bitmap(&hashes));
         let mut retained = Vec::new();
         for step in positions.chunks(STEP_SERIES) {
-            let parsed = filter(&mut index.borrow_mut(), name, &accepted, step, &mut retained);
+            let parsed = match &bitmap {
+                Some(words) => {
+                    let is_wanted = |hash: u16| words[usize::from(hash / 64)] >> (hash % 64) & 1 == 1;
+                    filter(&mut index.borrow_mut(), name, is_wanted, step, &mut retained)
+                }
+                None => {
+                    let only = hashes[0];
+                    filter(&mut index.borrow_mut(), name, |hash| hash == only, step, &mut retained)
+                }
+            };
             yield_budget.consume(step.len() as u64 + PARSE_NS * parsed).await;
         }
         *positions = retained;
@@ -78,27 +85,29 @@ pub(crate) async fn retain_candidates(
 /// The size of a bitmap of all hashes.
 const HASH_SET_WORDS: usize = (1 << u16::BITS) / 64;
 
-/// Appends the positions whose hash is `accepted` to `out`. Returns the number of keys that it parsed.
+fn hash_bitmap(hashes: &[u16]) -> Box<[u64; HASH_SET_WORDS]> {
+    let mut words = Box::new([0; HASH_SET_WORDS]);
+    hashes.iter().for_each(|hash| words[usize::from(hash / 64)] |= 1 << (hash % 64));
+    words
+}
+
+/// Appends the positions whose hash is wanted to `out`. Returns the number of keys that it parsed.
 fn filter(
     index: &mut ActiveIndex,
     name: &[u8],
-    accepted: &[u64; HASH_SET_WORDS],
+    is_wanted: impl Fn(u16) -> bool,
     positions: &[SeriesIndex],
     out: &mut Vec<SeriesIndex>,
 ) -> u64 {
-    let is_accepted = |hash: u16| accepted[usize::from(hash / 64)] >> (hash % 64) & 1 == 1;
     let (series, mut parsed) = (index.len(), 0);
     let (name, mut hashes) = index.tag_hashes.take(name, series);
     for &position in positions {
         let hash = &mut hashes[position as usize];
-        if !is_accepted(*hash) {
-            continue;
-        }
         if *hash == UNKNOWN {
             *hash = hash_value(&series_key::tag_value(index.key(position), &name).unwrap_or_default());
             parsed += 1;
         }
-        if is_accepted(*hash) {
+        if is_wanted(*hash) {
             out.push(position);
         }
     }
@@ -162,8 +171,7 @@ mod tests {
             check(TagFilter::NotEqual { name: "rack".into(), value: "0".into() }, &all);
             check(equal("_name", "m"), &all);
             check(host(1), &[1]);
-            let parsed =
-                filter(&mut index.borrow_mut(), b"host", &[!0; HASH_SET_WORDS], &all, &mut Vec::new());
+            let parsed = filter(&mut index.borrow_mut(), b"host", |_| true, &all, &mut Vec::new());
             assert_eq!((parsed, index.borrow().tag_hashes.0.len()), (0, TAGS_MAX));
         }
     }
