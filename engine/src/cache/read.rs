@@ -323,6 +323,12 @@ impl Cache {
 fn locate(caches: &[&Cache], cursors: &mut [ListCursor], out: &mut LocatedRows, spent_ns: &mut u64) -> bool {
     let (rows_max, deadline) = (out.times.len() + QUEUE_ROWS, *spent_ns + STEP_NS / 4);
     for (generation, (cache, cursor)) in (0..).zip(caches.iter().zip(cursors)) {
+        if out.times.capacity() == 0 && !cursor.is_at_end() {
+            // A scan starts with empty buffers, and growing them takes as long as locating 100 rows.
+            let rows = cursor.list.rows().min(QUEUE_ROWS).next_power_of_two();
+            out.times.reserve(rows);
+            out.locations.reserve(rows);
+        }
         while !cursor.is_at_end() {
             if out.times.len() >= rows_max || *spent_ns >= deadline {
                 return false;

@@ -10,6 +10,9 @@ use super::json_rows::RowWriter;
 use super::part::Part;
 use crate::result::{ChunkSplit, Series};
 
+/// Holds a response of about 100 rows, which would otherwise be reallocated nine times.
+const FIRST_BUFFER_BYTES: usize = 4 << 10;
+
 /// The JSON implementation of [`super::Encoder`].
 #[derive(Debug, Default)]
 pub struct JsonEncoder {
@@ -46,7 +49,8 @@ struct OpenSeries {
 impl JsonEncoder {
     pub(crate) fn new(options: Options, pretty: bool) -> Self {
         let indenter = pretty.then(Indenter::default);
-        Self { options, indenter, rows: RowWriter::new(options.epoch), ..Self::default() }
+        let out = Vec::with_capacity(FIRST_BUFFER_BYTES);
+        Self { options, out, indenter, rows: RowWriter::new(options.epoch), ..Self::default() }
     }
 
     fn is_chunked(&self) -> bool {

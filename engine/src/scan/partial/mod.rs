@@ -150,6 +150,7 @@ impl PartialTable {
         }
         if self.runs_tag_set.replace(self.slots.selected) != Some(self.slots.selected) {
             let before = self.slots.starts.len();
+            self.slots.reserve(self.runs.len());
             self.runs.iter_mut().for_each(|run| run.slot = self.slots.get_or_create(run.window.0));
             self.add_states(before);
         }

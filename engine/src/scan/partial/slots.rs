@@ -45,6 +45,13 @@ impl Slots {
         self.select(0);
     }
 
+    /// Makes room for a total of `count` slots.
+    pub(super) fn reserve(&mut self, count: usize) {
+        let missing = count.saturating_sub(self.starts.len());
+        self.starts.reserve(missing);
+        self.owners.reserve(missing);
+    }
+
     /// Selects an existing tag set or the next new one.
     #[inline]
     pub(super) fn select(&mut self, tag_set: usize) {
@@ -98,6 +105,7 @@ impl Slots {
         out: &mut Vec<usize>,
     ) {
         let (TagSetSlots { consecutive, scattered }, start) = (&self.tag_sets[tag_set], out.len());
+        out.reserve(consecutive.len());
         out.extend(consecutive.clone().filter(&is_wanted));
         if !scattered.is_empty() {
             out.extend(scattered.iter().copied().filter(is_wanted));
