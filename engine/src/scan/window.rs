@@ -19,7 +19,7 @@ pub(crate) struct Run {
 /// Splits ascending `times` into one run per window. Without windows, all rows form one run that starts at
 /// `range_start`.
 pub(crate) fn runs(window: Option<Window>, range_start: i64, times: &[i64]) -> Runs<'_> {
-    Runs { window, range_start, times, at: 0, next_window_start: None }
+    Runs { window, range_start, times, at: 0, previous_rows: 0, next_window_start: None }
 }
 
 /// The iterator returned by [`runs`].
@@ -29,6 +29,8 @@ pub(crate) struct Runs<'a> {
     times: &'a [i64],
     /// The index of the first row of the next run.
     at: usize,
+    /// The length of the previous run. Rows at regular intervals make runs of equal length.
+    previous_rows: usize,
     /// The end of the previous window, which is the start of the following one. The next run starts there
     /// unless the following window has no rows.
     next_window_start: Option<i64>,
@@ -59,10 +61,15 @@ impl Iterator for Runs<'_> {
             _ => window_bounds(window, time),
         };
         self.next_window_start = end;
-        self.at = match end {
-            Some(end) => first + count_below(&self.times[first..], end),
-            None => self.times.len(),
+        let (rest, guess) = (&self.times[first..], self.previous_rows);
+        self.previous_rows = match end {
+            Some(end) if (1..rest.len()).contains(&guess) && rest[guess - 1] < end && end <= rest[guess] => {
+                guess
+            }
+            Some(end) => count_below(rest, end),
+            None => rest.len(),
         };
+        self.at = first + self.previous_rows;
         Some(Run { start, rows: first..self.at })
     }
 }
