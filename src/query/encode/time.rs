@@ -1,14 +1,27 @@
 //! Formats times as RFC 3339, with up to nine fractional digits and no trailing zeros.
 
+use std::ops::Range;
+
 use tidemark_calendar::time_zone::Zone;
 
 const SECOND: i64 = 1_000_000_000;
+const DAY: i64 = 86_400 * SECOND;
+
+/// The two digits of each hour, minute and second.
+const TWO_DIGITS: [[u8; 2]; 60] = {
+    let (mut table, mut number) = ([[0; 2]; 60], 0);
+    while number < 60 {
+        table[number as usize] = [b'0' + number / 10, b'0' + number % 10];
+        number += 1;
+    }
+    table
+};
 
 /// Formats many times like [`put_rfc3339`], reusing the date of the previous one.
 #[derive(Debug, Default)]
 pub(crate) struct TimeFormatter {
-    /// The day of `text`, in days since 1970.
-    day: Option<i64>,
+    /// The times of the day of `text`.
+    day: Range<i64>,
     /// Has the form `2006-01-02T`.
     text: [u8; 11],
 }
@@ -16,17 +29,20 @@ pub(crate) struct TimeFormatter {
 impl TimeFormatter {
     #[inline]
     pub(crate) fn put(&mut self, out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
-        let (day, start) = (time.div_euclid(86_400 * SECOND), out.len());
         if zone.is_some() {
             put_rfc3339(out, time, zone);
-        } else if self.day.replace(day) == Some(day) {
+        } else if self.day.contains(&time) {
             out.extend_from_slice(&self.text);
-            let nanos = time.rem_euclid(86_400 * SECOND);
-            put_time_of_day(out, (nanos / SECOND) as u32, (nanos % SECOND) as u32);
+            let nanos = time.abs_diff(self.day.start);
+            put_time_of_day(out, (nanos / SECOND as u64) as u32, (nanos % SECOND as u64) as u32);
             out.push(b'Z');
         } else {
+            let start = out.len();
             put_rfc3339(out, time, None);
             self.text.copy_from_slice(&out[start..][..11]);
+            // The earliest day starts before `i64::MIN`.
+            let midnight = time.checked_sub(time.rem_euclid(DAY));
+            self.day = midnight.map_or(0..0, |midnight| midnight..midnight.saturating_add(DAY));
         }
     }
 }
@@ -62,17 +78,21 @@ pub(crate) fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, s
     offset
 }
 
-#[inline]
+#[inline(always)]
 fn put_time_of_day(out: &mut Vec<u8>, second_of_day: u32, nanos: u32) {
     let [hour, minute, second] = [second_of_day / 3600, second_of_day / 60 % 60, second_of_day % 60]
-        .map(|part| [b'0' + (part / 10) as u8, b'0' + (part % 10) as u8]);
+        .map(|part| TWO_DIGITS[part as usize]);
     out.extend_from_slice(&[hour[0], hour[1], b':', minute[0], minute[1], b':', second[0], second[1]]);
     if nanos > 0 {
-        out.push(b'.');
-        put_digits(out, nanos, 9);
-        while out.last() == Some(&b'0') {
-            out.pop();
-        }
+        put_fraction(out, nanos);
+    }
+}
+
+fn put_fraction(out: &mut Vec<u8>, nanos: u32) {
+    out.push(b'.');
+    put_digits(out, nanos, 9);
+    while out.last() == Some(&b'0') {
+        out.pop();
     }
 }
 
