@@ -194,11 +194,6 @@ impl Parser {
         self.wide_line_bytes = self.wide_line_bytes.map(|_| 0);
     }
 
-    /// Takes the scratch state for reuse, once the body has been parsed.
-    pub fn take_scratch(&mut self) -> Scratch {
-        std::mem::take(&mut self.scratch)
-    }
-
     /// Returns the number of lines that have failed to parse so far.
     pub fn lines_failed(&self) -> u64 {
         self.lines_failed

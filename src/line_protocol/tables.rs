@@ -100,7 +100,7 @@ pub(super) struct ParseCache {
     hits: u32,
     misses: u32,
     /// Set while series are uncached, to detect when they start to repeat.
-    reuse_sampler: Option<ReuseSampler>,
+    reuse_sampler: Option<Box<ReuseSampler>>,
     /// The latest new key that is not valid UTF-8, for logging.
     pub non_utf8_key: Option<String>,
 }
@@ -117,7 +117,7 @@ impl ParseCache {
     /// Prepares for a new body. If this clears the cache, IDs restart at 0.
     pub(crate) fn begin_body(&mut self) {
         let bytes = self.bytes();
-        if self.reuse_sampler.as_mut().is_some_and(ReuseSampler::detect_reuse) {
+        if self.reuse_sampler.as_deref_mut().is_some_and(ReuseSampler::detect_reuse) {
             self.reuse_sampler = None;
         }
         if bytes > CACHE_BYTES_MAX {
@@ -150,7 +150,7 @@ impl ParseCache {
 
     /// Stops caching series until enough of them repeat.
     pub(crate) fn disable_series_cache(&mut self) {
-        self.reuse_sampler = Some(ReuseSampler::default());
+        self.reuse_sampler = Some(Box::default());
     }
 
     /// Returns true while series are not being cached.

@@ -77,6 +77,6 @@ impl<B: Backend> Observers<'_, B> {
             self.backend.yield_now().await;
         }
         drop((sink, memory));
-        self.buffers.put(input.take_scratch(), router);
+        self.buffers.put(input.finish(), router);
     }
 }

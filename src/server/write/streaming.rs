@@ -156,7 +156,7 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
         writer.policy(&request)?;
         ticket.set_idle();
         parser.begin_chunk(true);
-        let mut work = Workspace::resume(Input::Lines(&rest, parser), router, memory);
+        let mut work = Workspace::resume(Input::Lines(&rest, Box::new(parser)), router, memory);
         let sent =
             if is_released { writer.send(&request, request.consistency, &mut work).await } else { Ok(()) };
         sent.and(writer.route_and_send(&request, &mut work).await).and_then(|()| work.into_result())

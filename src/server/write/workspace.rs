@@ -94,8 +94,7 @@ impl<'b> Workspace<'b> {
             pool.bodies.charge(self.memory.bytes() + batch_bytes as u64)
         });
         if self.is_done {
-            let (scratch, own_bytes) =
-                (self.input.take_scratch(), if self.is_short { 0 } else { batch_bytes });
+            let (scratch, own_bytes) = (self.input.finish(), if self.is_short { 0 } else { batch_bytes });
             self.memory.set((self.input.allocated_bytes() + own_bytes) as u64);
             pool.put(scratch, self.router.take_buffers());
         }
@@ -149,8 +148,8 @@ impl<'b> Workspace<'b> {
             return Err(WriteError::Partial { reason, dropped: drops.count, written });
         }
         let parse_errors = match self.input {
-            Input::Lines(_, parser) => parser.into_errors().0,
-            Input::Points(..) => None,
+            Input::Finished(errors) => errors,
+            Input::Lines(..) | Input::Points(..) => unreachable!("BUG: a write ended before its input"),
         };
         match parse_errors {
             Some(errors) if points == 0 => Err(WriteError::Unparsable(errors)),
@@ -160,18 +159,21 @@ impl<'b> Workspace<'b> {
     }
 }
 
-/// The input of a write, and how far it has been read.
+/// The input of a write, and how far it has been read. The parser's state is boxed, because a write would
+/// otherwise copy it many times, and hold it while it waits for the disk.
 pub(super) enum Input<'a> {
-    Lines(&'a [u8], Parser),
+    Lines(&'a [u8], Box<Parser>),
     /// The parser's state is unused, but stays charged.
-    Points(&'a Points, usize, Scratch),
+    Points(&'a Points, usize, Box<Scratch>),
+    /// Holds the text of the parse errors, if any.
+    Finished(Option<String>),
 }
 
 impl<'a> Input<'a> {
     pub(super) fn new(body: Body<'a>, request: &WriteRequest<'_>, scratch: Scratch) -> Self {
         match body {
-            Body::Lines(lines) => Self::Lines(lines, Parser::new(request.options(), scratch)),
-            Body::Points(points) => Self::Points(points, 0, scratch),
+            Body::Lines(lines) => Self::Lines(lines, Box::new(Parser::new(request.options(), scratch))),
+            Body::Points(points) => Self::Points(points, 0, Box::new(scratch)),
         }
     }
 
@@ -180,6 +182,7 @@ impl<'a> Input<'a> {
         match self {
             Self::Lines(body, parser) => parser.step(body, sink, BYTES_PER_YIELD),
             Self::Points(points, at, _) => points.step(at, sink, POINTS_PER_YIELD),
+            Self::Finished(_) => Step::Done,
         }
     }
 
@@ -187,6 +190,7 @@ impl<'a> Input<'a> {
         match self {
             Self::Lines(body, _) => body.len(),
             Self::Points(points, ..) => points.bytes(),
+            Self::Finished(_) => 0,
         }
     }
 
@@ -195,15 +199,19 @@ impl<'a> Input<'a> {
         match self {
             Self::Lines(_, parser) => parser.allocated_bytes(),
             Self::Points(.., scratch) => scratch.allocated_bytes(),
+            Self::Finished(errors) => errors.as_ref().map_or(0, String::capacity),
         }
     }
 
-    /// Takes the parser's state, at the end of the input.
-    pub(super) fn take_scratch(&mut self) -> Scratch {
-        match self {
-            Self::Lines(_, parser) => parser.take_scratch(),
-            Self::Points(.., scratch) => std::mem::take(scratch),
-        }
+    /// Ends the input, and returns the parser's state for reuse.
+    pub(super) fn finish(&mut self) -> Scratch {
+        let (errors, scratch) = match std::mem::replace(self, Self::Finished(None)) {
+            Self::Lines(_, parser) => parser.into_errors(),
+            Self::Points(.., scratch) => (None, *scratch),
+            Self::Finished(errors) => (errors, Scratch::default()),
+        };
+        *self = Self::Finished(errors);
+        scratch
     }
 
     /// See [`Parser::release_memory`].
@@ -211,6 +219,7 @@ impl<'a> Input<'a> {
         match self {
             Self::Lines(_, parser) => parser.release_memory(),
             Self::Points(.., scratch) => scratch.release_memory(),
+            Self::Finished(_) => {}
         }
     }
 }
