@@ -20,13 +20,14 @@ pub enum Consistency {
 impl Consistency {
     /// Parses the parameter, ignoring case. An empty string selects the default.
     pub(crate) fn from_token(token: &str) -> Option<Self> {
-        Some(match token.to_ascii_lowercase().as_str() {
-            "any" => Self::Any,
-            "" | "one" => Self::One,
-            "quorum" => Self::Quorum,
-            "all" => Self::All,
-            _ => return None,
-        })
+        let levels = [
+            ("", Self::One),
+            ("any", Self::Any),
+            ("one", Self::One),
+            ("quorum", Self::Quorum),
+            ("all", Self::All),
+        ];
+        levels.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(token)).map(|(_, level)| level)
     }
 
     /// Returns whether a hint counts as an acknowledgment from its replica.

@@ -161,6 +161,16 @@ impl Backend for LocalCores {
         batches: Vec<RoutedBatch>,
         _: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
+        // A small write usually has one batch, and then needs none of the bookkeeping below.
+        if let [routed] = &batches[..]
+            && let Some(core) = self.cores.core_of(routed.shard())
+        {
+            let writes = batches.into_iter().map(|routed| routed.write).collect();
+            return match self.cores.write(core, writes).await {
+                Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
+                Err(error) => vec![Err(error.into())],
+            };
+        }
         let mut results: Vec<_> = batches.iter().map(|_| Err(WriteError::Timeout)).collect();
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();
         for (at, routed) in batches.into_iter().enumerate() {

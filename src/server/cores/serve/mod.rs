@@ -22,6 +22,7 @@ mod server;
 mod services;
 mod stall;
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use tidemark_engine::Error;
@@ -55,7 +56,7 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
             Message::Call { request, reply, cancel } => {
                 let server = Rc::clone(&server);
                 runtime.spawn(request.priority(), async move {
-                    serve_call(server.handle(request), reply, cancel).await;
+                    serve_call(pin!(server.handle(request)), reply, cancel).await;
                 });
             }
             Message::Scan { request, account, is_long, batches, cancel } => {
