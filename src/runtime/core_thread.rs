@@ -4,7 +4,7 @@ pub use tidemark_ring::Features;
 
 use crate::executor::Executor;
 use crate::host::pin_thread;
-use crate::{Runtime, backend};
+use crate::{Runtime, backend, recent_blocks};
 
 /// How a core does its I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ where
         }
         let executor = Executor::install(io, cpu.is_some())?;
         let _ = started_sender.send(());
-        Ok(backend::run(&executor, seed, main))
+        Ok(recent_blocks::with_lists(|| backend::run(&executor, seed, main)))
     })?;
     Ok(CoreThread { handle, started })
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::{HOUSEKEEPING_INTERVAL, LocalFuture, allocator};
+use crate::{HOUSEKEEPING_INTERVAL, LocalFuture, allocator, recent_blocks};
 
 /// Heartbeat interval right after work, while the allocator's purger watches the heap. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
@@ -68,6 +68,7 @@ impl Heartbeat {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
             self.wait_aligned(interval).await;
             self.idle_beats.update(|beats| beats.saturating_add(1));
+            recent_blocks::release();
         }
     }
 

@@ -29,6 +29,7 @@ mod locked_memory;
 pub mod malloc;
 mod plain_error;
 mod policy;
+mod recent_blocks;
 mod shared_slots;
 mod short_query;
 #[cfg(feature = "sim")]
