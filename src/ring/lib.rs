@@ -13,9 +13,9 @@
 mod buffer;
 mod kernel;
 mod probe;
-mod slots;
 #[cfg(test)]
-mod tests;
+mod ring_tests;
+mod slots;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

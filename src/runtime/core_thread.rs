@@ -3,16 +3,9 @@
 pub use tidemark_ring::Features;
 
 use crate::executor::Executor;
+pub use crate::executor::Io;
 use crate::host::pin_thread;
 use crate::{Runtime, backend, recent_blocks};
-
-/// How a core does its I/O.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Io {
-    /// On io_uring, with as many of these features as the kernel has.
-    Ring(Features),
-    Epoll,
-}
 
 /// A core's thread.
 pub struct CoreThread<T> {

@@ -112,9 +112,9 @@ pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), PlainError> {
     let locked_bytes = locked_memory::small_ring_bytes(locked_memory::page_bytes());
     tidemark_ring::probe(locked_bytes).map_err(|reason| match reason {
         Unavailable::Setup(error) => match error.raw_os_error() {
-            Some(libc::EPERM | libc::EACCES) => "io_uring is not permitted for this process: set the sysctl \
-                 kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's seccomp \
-                 profile"
+            Some(libc::EPERM | libc::EACCES) => "io_uring is not permitted for this process: set the \
+                 sysctl kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's \
+                 seccomp profile"
                 .to_owned(),
             Some(libc::ENOSYS) => {
                 format!("io_uring is not available: {MINIMUM}, and the seccomp profile must allow io_uring")

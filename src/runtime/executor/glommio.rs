@@ -76,8 +76,8 @@ struct Drivers {
 impl Drivers {
     async fn drive(&self, priority: Priority) {
         while !self.executor.has_stopped() {
-            // glommio forgets how much time a queue has used when its driver parks. So after a time slice, the
-            // driver waits for its next turn even if it has no tasks left.
+            // glommio forgets how much time a queue has used when its driver parks. So after a time slice,
+            // the driver waits for its next turn even if it has no tasks left.
             if self.executor.has_tasks(priority) && self.executor.run_slice(priority) < PAUSE_MIN {
                 self.wake_needed();
                 glommio::executor().yield_task_queue_now().await;

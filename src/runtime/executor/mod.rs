@@ -24,13 +24,12 @@ use std::time::{Duration, Instant};
 use async_task::Runnable;
 use tidemark_engine::disk::io_threads::IoThreads;
 use tidemark_net::socket::reactor::Reactor;
-use tidemark_ring::Ring;
+use tidemark_ring::{Features, Ring};
 
 use self::inbox::Inbox;
 use self::queues::RunQueues;
 use self::spin::SpinBackoff;
 use self::timers::Timers;
-use crate::core_thread::Io;
 use crate::cpu_yielder::{CpuYielder, QUERY_YIELD_BACKOFF, YIELD_BACKOFF};
 use crate::policy::{QUERY_SLICE, SPIN_BEFORE_PARK, SPIN_TIME};
 use crate::{LocalFuture, Priority};
@@ -41,6 +40,14 @@ const EVENT_INTERVAL: Duration = QUERY_SLICE;
 
 thread_local! {
     static CURRENT: RefCell<Weak<Executor>> = const { RefCell::new(Weak::new()) };
+}
+
+/// How a core does its I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Io {
+    /// On io_uring, with as many of these features as the kernel has.
+    Ring(Features),
+    Epoll,
 }
 
 pub(crate) struct Executor {
@@ -73,7 +80,7 @@ impl Executor {
     pub(crate) fn install(io: Io, may_spin: bool) -> io::Result<Rc<Self>> {
         let ring = match io {
             Io::Ring(features) => {
-                // First, because glommio panics if there is no locked memory for the first ring of the process.
+                // First, because glommio panics if its probe of the kernel finds no locked memory.
                 let scheduler = glommio::Scheduler::new()?;
                 Some((Ring::install(features)?, scheduler))
             }

@@ -9,7 +9,7 @@ use tidemark_net::socket::system::{SocketConnector, SocketListener, bind_tcp, lo
 use tidemark_net::socket::{Connector, Listener};
 
 use super::*;
-use crate::core_thread::{Features, start_core};
+use crate::core_thread::start_core;
 use crate::{Runtime, SPIN_WAIT_MAX};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -237,4 +237,29 @@ fn spinning_receive_also_gets_slow_responses() {
         drop(responder);
         core.unwrap().join().unwrap();
     }
+}
+
+#[test]
+#[ignore = "starves concurrent tests of CPU time"]
+fn core_starts_on_a_cpu_that_is_busy_with_other_threads() {
+    let (running, stopped) = flume::bounded::<()>(0);
+    for stopped in vec![stopped; 16] {
+        std::thread::spawn(move || while !stopped.is_disconnected() {});
+    }
+    let (started, all_started) = flume::unbounded();
+    for _ in 0..500 {
+        for core in 0..20 {
+            let started = started.clone();
+            start_core(
+                Io::Ring(Features::Deferred),
+                core,
+                Some(0),
+                1,
+                move |_| async move { started.send(()) },
+            )
+            .unwrap();
+        }
+        assert!((0..20).all(|_| all_started.recv_timeout(TIMEOUT).is_ok()), "a core failed to start");
+    }
+    drop(running);
 }

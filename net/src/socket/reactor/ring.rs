@@ -15,7 +15,7 @@ use socket2::Socket;
 use tidemark_ring::{Descriptor, Direction, Operation, Ring};
 
 /// The kernel ends every poll at once if the peer has shut down its sending side. A blocked write to such a
-/// peer is therefore retried on a timer, whose delay doubles within these limits while the peer reads nothing.
+/// peer is therefore retried on a timer, whose delay doubles within these limits until the peer reads.
 const RETRY_DELAY_MIN: Duration = Duration::from_micros(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
