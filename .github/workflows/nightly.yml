@@ -22,7 +22,7 @@ jobs:
         part: [
           applications, arm64, backup, container, deny, epoll, faults, full, fuzz, kill, lifecycle, migration,
           miri, model, moves, overload, ownership, partitions, power, properties, raft, released, restarts,
-          restores, s3, sequences, sim, sql, starts, sysfs, unstable, upgrade, year,
+          restores, s3, sequences, sim, soak, sql, starts, sysfs, unstable, upgrade, year,
         ]
     runs-on: ubuntu-24.04
     # The scripts install Debian packages. The tests need io_uring, mounts and namespaces.

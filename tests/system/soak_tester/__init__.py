@@ -1,0 +1,1 @@
+"""A soak test of one server, with clients that disconnect at random."""
