@@ -4,8 +4,6 @@ use std::io;
 
 use io_uring::{IoUring, Probe, opcode};
 
-use crate::AlignedBuffer;
-
 const REQUIRED_OPERATIONS: [(u8, &str); 6] = [
     (opcode::Read::CODE, "read"),
     (opcode::Write::CODE, "write"),
@@ -29,8 +27,6 @@ pub enum Unavailable {
 
 /// Checks that the process can use io_uring, and can lock another `locked_bytes` right after this call.
 pub fn probe(locked_bytes: usize) -> Result<(), Unavailable> {
-    // Declared first, so that it outlives the ring.
-    let mut memory = AlignedBuffer::with_capacity(locked_bytes);
     let ring = IoUring::new(8).map_err(Unavailable::Setup)?;
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(Unavailable::Probe)?;
@@ -42,12 +38,24 @@ pub fn probe(locked_bytes: usize) -> Result<(), Unavailable> {
         return Err(Unavailable::TooOld);
     }
     ring.submit().map_err(Unavailable::Submit)?;
-    // The kernel releases the locked memory of a buffer at once, but that of a closed ring much later.
-    let buffer = libc::iovec { iov_base: memory.as_mut_ptr().cast(), iov_len: locked_bytes };
-    // SAFETY: the buffer is valid, and no operation uses it.
-    match unsafe { ring.submitter().register_buffers(&[buffer]) } {
-        Ok(()) => ring.submitter().unregister_buffers().map_err(Unavailable::Probe),
-        Err(error) if error.raw_os_error() == Some(libc::ENOMEM) => Err(Unavailable::Setup(error)),
-        Err(_) => Ok(()),
+    check_locked_memory(&ring, locked_bytes).map_err(Unavailable::Setup)
+}
+
+/// Briefly registers a buffer. The kernel releases its locked memory at once, but that of a closed ring much
+/// later.
+fn check_locked_memory(ring: &IoUring, bytes: usize) -> io::Result<()> {
+    let (access, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+    // The allocator's memory may lie in a huge page, all of which would count as locked.
+    // SAFETY: this creates a new mapping.
+    let memory = unsafe { libc::mmap(std::ptr::null_mut(), bytes, access, kind, -1, 0) };
+    if memory == libc::MAP_FAILED {
+        return Err(io::Error::last_os_error());
     }
+    // SAFETY: the buffer is valid, and no operation uses it.
+    let registered =
+        unsafe { ring.submitter().register_buffers(&[libc::iovec { iov_base: memory, iov_len: bytes }]) };
+    let _ = ring.submitter().unregister_buffers();
+    // SAFETY: nothing refers to the mapping any more.
+    unsafe { libc::munmap(memory, bytes) };
+    registered.or_else(|error| if error.raw_os_error() == Some(libc::ENOMEM) { Err(error) } else { Ok(()) })
 }

@@ -23,14 +23,14 @@ const NOBODY: u32 = 65_534;
 /// The default `RLIMIT_MEMLOCK` on most systems.
 const MEMLOCK_BYTES: u64 = 8 << 20;
 
-/// Makes the command run with the default locked-memory limit. If the test runs as root, which is exempt from
-/// that limit, the command runs as `nobody`.
-fn as_unprivileged_user(command: &mut Command) {
-    let limit = libc::rlimit { rlim_cur: MEMLOCK_BYTES, rlim_max: MEMLOCK_BYTES };
+/// Makes the command run with a locked-memory limit. If the test runs as root, which is exempt from that
+/// limit, the command runs as `user`.
+fn as_unprivileged_user(command: &mut Command, user: u32, memlock_bytes: u64) {
+    let limit = libc::rlimit { rlim_cur: memlock_bytes, rlim_max: memlock_bytes };
     // SAFETY: `getuid` has no preconditions, and `setrlimit` is safe to call between fork and exec.
     unsafe {
         if libc::getuid() == 0 {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(user).gid(user);
         }
         command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) {
             0 => Ok(()),
@@ -47,7 +47,25 @@ fn unprivileged_user_can_run_sixteen_cores() {
     let configuration = "[engine]\ncores = 16\nmemory = \"1g\"\n";
     let data_root = dir.path().to_owned();
     let mut node = Node::start_copied(configuration, move |command| {
-        as_unprivileged_user(command);
+        as_unprivileged_user(command, NOBODY, MEMLOCK_BYTES);
+        for (name, subdir) in [("META_DIR", "meta"), ("DATA_DIR", "data"), ("DATA_WAL_DIR", "wal")] {
+            command.env(format!("TIDEMARK_{name}"), data_root.join(subdir));
+        }
+    });
+    node.client().query("", "CREATE DATABASE db");
+    assert_eq!(node.client().write("db=db", "m v=1 1").status, 204);
+    node.stop();
+}
+
+/// The limit applies to all processes of a user, so this test has a user of its own.
+#[test]
+#[ignore = "needs root"]
+fn io_uring_starts_with_the_least_locked_memory() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("failed to set permissions");
+    let data_root = dir.path().to_owned();
+    let mut node = Node::start_copied("[engine]\ncores = 2\nio = \"io_uring\"\n", move |command| {
+        as_unprivileged_user(command, NOBODY - 1, 512 << 10);
         for (name, subdir) in [("META_DIR", "meta"), ("DATA_DIR", "data"), ("DATA_WAL_DIR", "wal")] {
             command.env(format!("TIDEMARK_{name}"), data_root.join(subdir));
         }
