@@ -39,8 +39,9 @@ pub(crate) fn run<T: 'static, F: Future<Output = T> + 'static>(
         loaded_until: Cell::new(executor.recent_time()),
         is_marked_long: Cell::new(false),
     });
-    executor.spawn(Priority::Control, Rc::clone(&core.heartbeat).run());
-    executor.run(Box::pin(main(Runtime::new(Rc::new(core)))))
+    // As a task of its own, the heartbeat would outlive `main`, and keep the core's ring and threads.
+    let heartbeat = Rc::clone(&core.heartbeat).run();
+    executor.run(Box::pin(futures_lite::future::or(main(Runtime::new(Rc::new(core))), heartbeat)))
 }
 
 impl Core {

@@ -63,7 +63,7 @@ impl Heartbeat {
     }
 
     /// Runs the heartbeat for the lifetime of the core.
-    pub(crate) async fn run(self: Rc<Self>) {
+    pub(crate) async fn run<T>(self: Rc<Self>) -> T {
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
             self.wait_aligned(interval).await;

@@ -263,3 +263,15 @@ fn core_starts_on_a_cpu_that_is_busy_with_other_threads() {
     }
     drop(running);
 }
+
+#[test]
+fn core_without_waiting_tasks_releases_its_executor() {
+    for io in backends() {
+        let is_released = std::thread::spawn(move || {
+            let executor = Executor::install(io, false).unwrap();
+            crate::backend::run(&executor, 1, |runtime| async move { runtime.sleep(SPIN_WAIT_MAX).await });
+            Rc::strong_count(&executor) == 1
+        });
+        assert!(is_released.join().unwrap(), "{io:?}");
+    }
+}
