@@ -29,8 +29,8 @@ pub enum Usage {
     InputSocket,
     /// An HTTP connection that receives a request head or serves a write. It may wait for the disk.
     Request,
-    /// What a probe needs while writes fill [`Usage::Request`]: a TLS handshake, the start of any request,
-    /// and a connection that receives a GET or HEAD request.
+    /// What a probe needs while writes fill [`Usage::Request`]: a TLS handshake, or a connection that
+    /// receives a GET or HEAD request.
     Head,
     /// An HTTP connection that serves another request or has a long head. Rejected instead of queued.
     Refusable,

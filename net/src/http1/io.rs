@@ -24,7 +24,7 @@ pub(super) struct HyperIo<S> {
     request_line: RequestLine,
     /// Bytes already read, which hyper receives before any others.
     buffered: VecDeque<u8>,
-    /// A byte that was read while checking for a disconnect. It follows `buffered`.
+    /// A byte that was read ahead, or while checking for a disconnect. It follows `buffered`.
     peeked: Option<u8>,
     /// Number of bytes of the next response that were already sent as probes.
     probe_bytes_sent: usize,
@@ -61,8 +61,10 @@ impl<S: Stream> HyperIo<S> {
         self.stream
     }
 
-    pub(super) fn stream_mut(&mut self) -> &mut S {
-        &mut self.stream
+    /// Returns the first byte of the next request, if it has arrived and takes little memory to read.
+    pub(super) fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
+        self.peeked = self.peeked.or_else(|| self.stream.read_ahead(cx));
+        self.peeked
     }
 
     /// Returns whether hyper, which has just been polled, has nothing to do until a request arrives.
@@ -186,7 +188,12 @@ impl<S: Stream> HyperIo<S> {
         let mut count = match self.peeked.take_if(|_| !memory.is_empty()) {
             Some(byte) => {
                 memory[0].write(byte);
-                1
+                // Add what follows, because hyper doubles its buffer if a head needs a second read. As in
+                // `peek`, an error counts as the end of the input.
+                match (memory.len() > 1).then(|| self.stream.poll_fill(cx, &mut memory[1..])) {
+                    Some(Poll::Ready(Ok(count))) => 1 + count,
+                    _ => 1,
+                }
             }
             None => ready!(self.stream.poll_fill(cx, memory))?,
         };

@@ -46,7 +46,6 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
-use admission::ReadAhead;
 use connection::{ActiveRequest, Connection, ConnectionState, ConnectionTable, Parking, TableEntry};
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
@@ -182,8 +181,8 @@ impl Connections {
     {
         let entry = TableEntry::new(&self.0);
         let connection = &entry.connection;
-        let (peer, extra_bytes) = (stream.peer(), stream.buffer_bytes() + size_of::<F>());
-        let io = RefCell::new(io::HyperIo::new(ReadAhead::new(stream), Rc::clone(connection)));
+        let (peer, buffer_bytes) = (stream.peer(), stream.buffer_bytes());
+        let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
         let mut should_park = !self.0.budget.is_ample();
         let mut usage = Usage::Request;
         let result = loop {
@@ -193,10 +192,10 @@ impl Connections {
                     return Ok(());
                 }
                 connection.parking.set(Parking::Queued);
-                usage = admission::admit(&self.0.budget, &io).await;
+                usage = admission::admit(&self.0.budget, &io, buffer_bytes).await;
             }
             connection.parking.set(Parking::Unparked);
-            connection.memory.allocate(usage, extra_bytes);
+            connection.memory.allocate(usage, buffer_bytes + size_of::<F>());
             // Boxed, so that a parked connection does not hold hyper's state.
             match Box::pin(serve_requests(connection, &io, peer, &handler)).await {
                 ControlFlow::Break(result) => break result,

@@ -22,6 +22,9 @@ pub mod system;
 pub mod tls;
 pub mod udp;
 
+/// Enough for the TLS record of a health check, and little beside the memory of an idle TLS connection.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 10;
+
 /// A connection owned by one core. Dropping it closes it.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     fn peer(&self) -> Peer;
@@ -30,6 +33,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// `n` bytes are initialized.
     fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
         fill_by_copying(self, cx, memory)
+    }
+
+    /// Consumes the next byte if it is available, and decoding it takes at most [`READ_AHEAD_BYTES_MAX`] of
+    /// input. Does not promise a wakeup otherwise. An error is lost, and the stream then seems to end.
+    fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
+        read_byte(self, cx)
     }
 
     /// Waits for input, its end or an error, without needing a buffer. The next read may still have to wait.
@@ -52,9 +61,14 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     }
 }
 
+fn read_byte<S: AsyncRead + Unpin + ?Sized>(stream: &mut S, cx: &mut Context<'_>) -> Option<u8> {
+    let mut byte = [0];
+    matches!(Pin::new(stream).poll_read(cx, &mut byte), Poll::Ready(Ok(1))).then_some(byte[0])
+}
+
 /// Implements [`Stream::poll_fill`] with a buffer on the stack. Zeroing the caller's memory would cost more
 /// than the copy, because the buffers of many connections do not fit in the CPU's cache.
-pub(crate) fn fill_by_copying<S: AsyncRead + Unpin + ?Sized>(
+fn fill_by_copying<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
     cx: &mut Context<'_>,
     memory: &mut [MaybeUninit<u8>],
@@ -76,6 +90,10 @@ impl Stream for BoxStream {
 
     fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
         (**self).poll_fill(cx, memory)
+    }
+
+    fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
+        (**self).read_ahead(cx)
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

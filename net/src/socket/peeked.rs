@@ -3,22 +3,24 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use super::{BoxStream, Peer, Stream, fill_by_copying};
+use super::{BoxStream, Peer, READ_AHEAD_BYTES_MAX, Stream, fill_by_copying};
 
 /// Replays the peeked bytes, then reads from the underlying stream.
 pub struct PeekedStream {
     prefix: Vec<u8>,
     offset: usize,
     stream: BoxStream,
+    /// While reads are limited, how many more bytes they take from `stream` before one yields.
+    allowance: Option<usize>,
 }
 
 impl PeekedStream {
     pub fn new(prefix: Vec<u8>, stream: BoxStream) -> Self {
-        Self { prefix, offset: 0, stream }
+        Self { prefix, offset: 0, stream, allowance: None }
     }
 
     /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
@@ -27,6 +29,12 @@ impl PeekedStream {
         let count = stream.read(&mut prefix).await?;
         prefix.truncate(count);
         Ok(Self::new(prefix, stream))
+    }
+
+    /// Sets whether reads yield after every [`READ_AHEAD_BYTES_MAX`], which stops a reader that would
+    /// otherwise buffer all that has arrived.
+    pub(super) fn limit_reads(&mut self, is_limited: bool) {
+        self.allowance = is_limited.then_some(READ_AHEAD_BYTES_MAX);
     }
 
     /// Returns the peeked bytes that have not been read yet.
@@ -68,7 +76,17 @@ impl AsyncRead for PeekedStream {
     ) -> Poll<io::Result<usize>> {
         let rest = self.peeked();
         if rest.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+            let length = match self.allowance {
+                Some(0) => {
+                    self.limit_reads(true);
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                allowance => allowance.unwrap_or(usize::MAX).min(buffer.len()),
+            };
+            let count = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer[..length]))?;
+            self.allowance = self.allowance.map(|allowance| allowance - count);
+            return Poll::Ready(Ok(count));
         }
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
@@ -91,5 +109,30 @@ impl AsyncWrite for PeekedStream {
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_close(cx)
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use futures_lite::AsyncWriteExt;
+    use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
+    use crate::socket::sim::{Faults, pair};
+
+    #[test]
+    fn limited_reads_yield_and_lose_nothing() -> io::Result<()> {
+        block_on(async {
+            let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
+            let mut bytes = [0; 3 * READ_AHEAD_BYTES_MAX];
+            client.write_all(&[7; 3 * READ_AHEAD_BYTES_MAX]).await?;
+            let mut stream = PeekedStream::new(Vec::new(), Box::new(server));
+            stream.limit_reads(true);
+            assert!(poll_once(stream.read_exact(&mut bytes)).await.is_none());
+            assert_eq!(bytes.iter().position(|&byte| byte == 0), Some(READ_AHEAD_BYTES_MAX));
+            stream.read_exact(&mut bytes[READ_AHEAD_BYTES_MAX..]).await?;
+            assert!(bytes.iter().all(|&byte| byte == 7));
+            Ok(())
+        })
     }
 }

@@ -10,7 +10,7 @@ use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use rustls::pki_types::ServerName;
 
 use super::peeked::PeekedStream;
-use super::{BoxStream, Peer, Stream};
+use super::{BoxStream, Peer, Stream, read_byte};
 
 /// The response to a client that sends plain HTTP to a TLS port.
 const PLAIN_HTTP: &[u8] =
@@ -24,7 +24,7 @@ const PEEK_BYTES: usize = 4 << 10;
 const RECORD_BYTES: usize = 16 << 10;
 
 /// A TLS stream.
-pub struct Tls(TlsStream<BoxStream>);
+pub struct Tls(TlsStream<PeekedStream>);
 
 impl Tls {
     /// Performs the server handshake. A plain HTTP client gets a 400 response. The caller must apply a
@@ -39,7 +39,10 @@ impl Tls {
             while stream.read(&mut [0; PEEK_BYTES]).await? > 0 {}
             return Err(io::Error::new(io::ErrorKind::InvalidData, "client sent plain HTTP to a TLS port"));
         }
-        let stream = TlsAcceptor::from(config).accept(Box::new(stream) as BoxStream).await?;
+        // The handshake would otherwise also decrypt the first record, for which there may be no memory.
+        stream.limit_reads(true);
+        let mut stream = TlsAcceptor::from(config).accept(stream).await?;
+        stream.get_mut().0.limit_reads(false);
         Ok(Self(stream.into()))
     }
 
@@ -51,7 +54,7 @@ impl Tls {
     ) -> io::Result<Self> {
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let stream = TlsConnector::from(config).connect(name, stream).await?;
+        let stream = TlsConnector::from(config).connect(name, PeekedStream::new(Vec::new(), stream)).await?;
         Ok(Self(stream.into()))
     }
 }
@@ -59,6 +62,13 @@ impl Tls {
 impl Stream for Tls {
     fn peer(&self) -> Peer {
         self.0.get_ref().0.peer()
+    }
+
+    fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
+        self.0.get_mut().0.limit_reads(true);
+        let byte = read_byte(self, cx);
+        self.0.get_mut().0.limit_reads(false);
+        byte
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
