@@ -44,6 +44,8 @@ pub(super) struct Connection {
     pub requests_active: Cell<u32>,
     /// When the first bytes of an incomplete request head (request line and headers) arrived.
     pub head_since_ms: Cell<Option<u64>>,
+    /// Those bytes are more than the blank lines that some clients send after a body.
+    pub has_head_text: Cell<bool>,
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
     pub upload: Upload,
@@ -249,8 +251,11 @@ impl Connection {
             && inactive_ms >= limits::IDLE_AFTER.as_millis() as u64
     }
 
-    pub(crate) fn record_read(&self, count: usize) {
-        let now_ms = self.now_ms();
+    pub(crate) fn record_read(&self, bytes: &[u8]) {
+        let (now_ms, count) = (self.now_ms(), bytes.len());
+        if self.requests_active.get() == 0 && !bytes.trim_ascii_start().is_empty() {
+            self.has_head_text.set(true);
+        }
         self.last_read_ms.set(now_ms);
         if count > 0 && self.awaits_request() {
             self.head_since_ms.set(Some(now_ms));
@@ -287,6 +292,7 @@ impl TableEntry {
             table: Rc::clone(table),
             requests_active: Cell::new(0),
             head_since_ms: Cell::new(None),
+            has_head_text: Cell::new(false),
             is_reading_body: Cell::new(false),
             upload: Upload::default(),
             unread_body: Cell::default(),
@@ -330,6 +336,7 @@ impl ActiveRequest {
     pub(crate) fn new(connection: &Rc<Connection>) -> Self {
         connection.requests_active.set(connection.requests_active.get() + 1);
         connection.head_since_ms.set(None);
+        connection.has_head_text.set(false);
         connection.was_body_polled.set(false);
         connection.holds_memory.update(|holds| holds && connection.is_write_blocked.get());
         connection.memory.begin_request();

@@ -172,7 +172,7 @@ impl<S: Stream> HyperIo<S> {
     fn on_read(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let connection = self.connection.as_ref()?;
         let encoded = self.request_line.encode(read, connection.awaits_request(), &connection.table.budget);
-        connection.record_read(read.len());
+        connection.record_read(read);
         encoded
     }
 

@@ -303,8 +303,12 @@ where
         if connection.state.get() == ConnectionState::ShuttingDown
             && !is_shutting_down
             && (connection.requests_active.get() > 0
-                || (connection.awaits_request() && io.borrow().is_between_requests()))
+                || (!connection.has_head_text.get() && io.borrow().is_between_requests()))
         {
+            if connection.requests_active.get() == 0 && connection.head_since_ms.take().is_some() {
+                // hyper would wait for the request after these blank lines, so start a new instance.
+                return Poll::Ready(ControlFlow::Continue(()));
+            }
             is_shutting_down = true;
             Pin::new(&mut serving).graceful_shutdown();
             cx.waker().wake_by_ref();
@@ -326,6 +330,7 @@ where
     io.borrow_mut().unread(unparsed);
     if !unparsed.is_empty() {
         connection.head_since_ms.set(Some(connection.now_ms()));
+        connection.has_head_text.set(true);
     }
     ControlFlow::Continue(())
 }

@@ -492,7 +492,7 @@ fn probe_overtakes_writes_that_wait_for_the_disk() {
 fn shutdown_answers_every_request_that_has_arrived() {
     let mut server = SmallServer::new();
     let (mut unread, mut unfinished) = (server.connect(PING), server.connect(PING));
-    let _silent = server.connect("");
+    let _silent = [server.connect(""), server.connect("\r\n")];
     server.run();
     take_response(&mut unread);
     take_response(&mut unfinished);
