@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::or;
+use futures_lite::future::{or, yield_now};
 use tidemark_memory::Reservation;
 use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::http1::Connections;
@@ -49,9 +49,30 @@ const ADMISSION_WARNING_DELAY: Duration = ADMISSION_RETRY_DELAY.saturating_mul(2
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How long a stopped listener may wait for room for the connections in its queue. Further clients can
+/// connect meanwhile, although they should turn to another node.
+const LATE_ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A core's HTTP listeners.
+pub(crate) struct Listeners {
+    stop: Option<flume::Sender<()>>,
+    /// Each open listener has a clone.
+    open: Rc<()>,
+}
+
+impl Listeners {
+    /// Makes each listener close once it has accepted the connections that wait in the kernel.
+    pub(crate) fn stop(&mut self) {
+        self.stop = None;
+    }
+
+    pub(crate) fn are_closed(&self) -> bool {
+        Rc::strong_count(&self.open) == 1
+    }
+}
+
 /// Starts accepting HTTP connections. `handed_over` receives connections that other cores accepted and
 /// assigned to this core.
-/// Dropping the returned sender stops the listeners.
 pub(crate) fn start_listening(
     services: &Services,
     http: &Rc<Http>,
@@ -59,8 +80,9 @@ pub(crate) fn start_listening(
     tcp: Option<OwnedFd>,
     unix: Option<OwnedFd>,
     certificates: &ActiveCertificates,
-) -> Result<flume::Sender<()>, PlainError> {
+) -> Result<Listeners, PlainError> {
     let (stop, stopped) = flume::bounded::<()>(0);
+    let open = Rc::new(());
     let runtime = services.cores.runtime().clone();
     let acceptor = Acceptor {
         cores: services.cores.clone(),
@@ -71,14 +93,21 @@ pub(crate) fn start_listening(
     };
     let tcp = tcp.map(SocketListener::tcp);
     let unix = unix.map(SocketListener::unix);
-    for listener in [tcp, unix].into_iter().flatten() {
+    // A TLS client sends its request only after the handshake, so it can safely be turned away.
+    let tcp_grace = if certificates.http().is_some() { Duration::ZERO } else { LATE_ACCEPT_TIMEOUT };
+    for (listener, grace) in [(tcp, tcp_grace), (unix, LATE_ACCEPT_TIMEOUT)] {
+        let Some(listener) = listener else { continue };
         let listener = listener.context("failed to listen for HTTP connections")?;
-        let (acceptor, stopped) = (acceptor.clone(), stopped.clone());
+        let (acceptor, stopped, open) = (acceptor.clone(), stopped.clone(), Rc::clone(&open));
         runtime.spawn(Priority::Ingest, async move {
-            let stop = async {
+            let overdue = async {
                 let _ = stopped.recv_async().await;
+                acceptor.cores.runtime().sleep(grace).await;
             };
-            or(acceptor.accept(&listener), stop).await;
+            or(overdue, acceptor.accept(listener, &stopped)).await;
+            // The last connections count as open once their tasks have run.
+            yield_now().await;
+            drop(open);
         });
     }
     runtime.spawn(Priority::Ingest, async move {
@@ -102,7 +131,7 @@ pub(crate) fn start_listening(
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });
-    Ok(stop)
+    Ok(Listeners { stop: Some(stop), open })
 }
 
 /// Accepts and serves the HTTP connections of one core.
@@ -117,13 +146,16 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts connections forever and assigns each to the core with the fewest active connections.
-    async fn accept(&self, listener: &SocketListener) {
+    /// Accepts connections and assigns each to the core with the fewest active connections. Once `stopped`
+    /// is closed, empties the kernel's queue, because those clients may have sent their requests.
+    async fn accept(&self, listener: SocketListener, stopped: &flume::Receiver<()>) {
         let (cores, limit) = (&self.cores, self.connections_max);
         loop {
-            let accepted = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
+            let stop = async { stopped.recv_async().await.ok().and(None) };
+            let accepted = match or(async { Some(listener.accept().await) }, stop).await {
+                None => return,
+                Some(Ok(accepted)) => accepted,
+                Some(Err(error)) => {
                     tracing::warn!(%error, "failed to accept an HTTP connection");
                     self.connections.shed();
                     cores.runtime().sleep(ACCEPT_RETRY_DELAY).await;
@@ -135,7 +167,8 @@ impl Acceptor {
                 continue;
             }
             make_room(&self.connections, Usage::HttpSocket, cores.runtime()).await;
-            let target = least_loaded(cores);
+            // Another core may already have finished its shutdown.
+            let target = if stopped.is_disconnected() { cores.this() } else { least_loaded(cores) };
             cores.connections().add(target, 1);
             if target == cores.this() {
                 self.serve(accepted);

@@ -150,7 +150,8 @@ impl CoreMain {
         early_datagrams.discard(cores, input_sockets.iter(), &registry.listeners.errors).await;
         let certificates = ActiveCertificates::new(self.certificates);
         let handed_over = core.connections.clone();
-        let stop = accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;
+        let accepting =
+            accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;
         let input_shutdown = Shutdown::new(runtime.clone());
         let (shutdown, listeners) = (&input_shutdown, &registry.listeners);
         let context =
@@ -174,9 +175,8 @@ impl CoreMain {
                 _ => break,
             }
         }
-        drop(stop);
         let stopping_since_ns = runtime.monotonic_ns();
-        shutdown::drain(&services, &input_shutdown, registry.subscriber.get()).await;
+        shutdown::drain(&services, accepting, &input_shutdown, registry.subscriber.get()).await;
         let _ = self.events.send(Event::Drained);
 
         // A write on any core may need Raft to create a shard group, so this waits until all have drained.

@@ -14,6 +14,7 @@ use futures_lite::future::zip;
 use tidemark_net::http1::Connections;
 use tidemark_runtime::Runtime;
 
+use super::accept::Listeners;
 use super::services::Services;
 use crate::cluster::Server;
 use crate::input::shutdown::Shutdown;
@@ -56,16 +57,22 @@ const _: () = assert!(
         < SHUTDOWN_TIMEOUT.as_secs()
 );
 
-/// Takes no new work, and waits for this core's requests, inputs, scans and subscriptions. The listeners must
-/// be closed.
-pub(super) async fn drain(services: &Services, inputs: &Shutdown, subscriber: Option<&Subscriber>) {
+/// Takes no new work, and waits for this core's requests, inputs, scans and subscriptions.
+pub(super) async fn drain(
+    services: &Services,
+    mut listeners: Listeners,
+    inputs: &Shutdown,
+    subscriber: Option<&Subscriber>,
+) {
     let Services { cores, executor, connections, .. } = services;
     let (runtime, remote_reads) = (cores.runtime(), executor.fan_out().remote_reads());
     let started_ns = runtime.monotonic_ns();
+    listeners.stop();
     remote_reads.close();
     let requests = async {
         close_connections(runtime, connections).await;
-        let is_idle = || connections.open_count() == 0 && remote_reads.running() == 0;
+        let is_idle =
+            || listeners.are_closed() && connections.open_count() == 0 && remote_reads.running() == 0;
         if !wait_until(runtime, DRAIN_TIMEOUT, is_idle).await {
             let (connections, scans) = (connections.open_count(), remote_reads.running());
             tracing::warn!(connections, scans, "timed out waiting for requests to finish; canceling them");

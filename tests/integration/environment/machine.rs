@@ -1,5 +1,6 @@
 //! Behavior with scarce resources, an unsuitable file system, a mistyped variable or a wrong system clock.
 
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -71,6 +72,29 @@ fn idle_connections_give_up_their_descriptors() {
     let _idle: Vec<_> = (0..FD_LIMIT).map(connect).collect();
     client.query("", "CREATE DATABASE db");
     assert_eq!(client.write("db=db", "m v=1").body, "");
+}
+
+#[test]
+fn shutdown_answers_the_requests_that_wait_for_a_descriptor() {
+    let mut node = Node::start_prepared("[engine]\ncores = 1\n", |command| {
+        set_limit(command, libc::RLIMIT_NOFILE, FD_LIMIT as u64);
+    });
+    // These requests arrive together with the signal, and only some of them fit.
+    node.signal(libc::SIGSTOP);
+    let send = |_| {
+        let mut stream = TcpStream::connect(node.client().address).expect("failed to connect");
+        stream.write_all(b"GET /ping HTTP/1.1\r\nHost: test\r\n\r\n").expect("failed to send");
+        stream
+    };
+    let streams: Vec<_> = (0..FD_LIMIT).map(send).collect();
+    node.signal(libc::SIGTERM);
+    node.signal(libc::SIGCONT);
+    for mut stream in streams {
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).expect("no response");
+        assert_eq!(&status, b"HTTP/1.1 204");
+    }
+    node.wait();
 }
 
 /// The test writes enough shards that each core has more data files than the process may open at once.
