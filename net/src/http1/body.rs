@@ -6,7 +6,6 @@
 use std::future::poll_fn;
 use std::io::{self, Write};
 use std::ops::Deref;
-use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::Buf;
@@ -16,8 +15,8 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::body::{Body as _, Incoming};
 use tidemark_memory::Reservation;
 
-use super::Cancellation;
 use super::connection::Connection;
+use super::{Cancellation, last_wakeup};
 use crate::error::{Error, Result};
 use crate::limits::{BODY_STEP_BYTES, INFLATE_STATE_BYTES, INFLATE_STEP_BYTES};
 
@@ -137,9 +136,9 @@ impl RequestBody {
 
     async fn next_data(&mut self) -> Result<Option<bytes::Bytes>> {
         self.connection.was_body_polled.set(true);
-        while let Some(incoming) = &mut self.incoming {
+        while let Some(incoming) = self.incoming.as_mut().filter(|incoming| !incoming.is_end_stream()) {
             self.connection.is_reading_body.set(true);
-            let frame = poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await;
+            let frame = poll_fn(|cx| last_wakeup::poll_frame(incoming, cx)).await;
             self.connection.is_reading_body.set(false);
             match frame {
                 None => self.incoming = None,

@@ -22,6 +22,7 @@ pub mod client;
 mod connection;
 mod hangup;
 mod io;
+mod last_wakeup;
 mod memory;
 mod request_target;
 mod response;
@@ -47,6 +48,7 @@ use crate::limits;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
 use connection::{ActiveRequest, Connection, ConnectionState, ConnectionTable, Parking, TableEntry};
+use last_wakeup::HyperWaker;
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
@@ -290,13 +292,13 @@ where
         // `pipeline_flush` stays off because it delays responses while input is unread, including the
         // error response about that input.
         .serve_connection(io::SharedIo(io, connection), service);
-    let mut is_shutting_down = false;
+    let (mut is_shutting_down, mut hyper_waker) = (false, HyperWaker::default());
     poll_fn(|cx| {
         connection.register_waker(cx.waker());
         if let ConnectionState::TimedOut(phase) = connection.state.get() {
             return Poll::Ready(ControlFlow::Break(Err(Error::Timeout(phase))));
         }
-        if let Poll::Ready(result) = Pin::new(&mut serving).poll(cx) {
+        if let Poll::Ready(result) = Pin::new(&mut serving).poll(&mut hyper_waker.context(cx.waker())) {
             return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
         }
         // Between requests, hyper would close without reading. So it must first have looked for input.

@@ -94,8 +94,8 @@ impl RequestLine {
             if !may_begin || !begins_request(bytes) {
                 return None;
             }
-            let end = bytes.iter().take(REQUEST_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
-            if end.is_some_and(|end| !bytes[..end].iter().any(|byte| needs_encoding(*byte))) {
+            let line = &bytes[..bytes.len().min(REQUEST_LINE_BYTES_MAX)];
+            if line.iter().find(|&&byte| byte == b'\n' || needs_encoding(byte)) == Some(&b'\n') {
                 return None;
             }
             (self.part, self.bytes_passed) = (Some(Part::Method), 0);

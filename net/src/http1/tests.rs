@@ -467,6 +467,21 @@ fn take_response(client: &mut Pipe) -> String {
 }
 
 #[test]
+fn write_that_arrived_whole_is_not_woken_while_it_waits() {
+    struct Wakeups(flume::Sender<()>);
+    impl std::task::Wake for Wakeups {
+        fn wake(self: std::sync::Arc<Self>) {
+            self.0.send(()).unwrap();
+        }
+    }
+    let (mut server, (sender, wakeups)) = (SmallServer::new(), flume::unbounded());
+    server.is_stalled.set(true);
+    let (_client, waker) = (server.connect(WRITE), Waker::from(std::sync::Arc::new(Wakeups(sender))));
+    assert!(server.tasks[0].as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    assert_eq!((server.connections.stats().bytes_read, wakeups.len()), (WRITE.len() as u64, 0));
+}
+
+#[test]
 fn probe_overtakes_writes_that_wait_for_the_disk() {
     let mut server = SmallServer::new();
     server.is_stalled.set(true);
