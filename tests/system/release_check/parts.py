@@ -55,11 +55,9 @@ def shortened(part: Part) -> Part:
     return replace(part, command=f"{part.command} {part.short_arguments}".strip(), short_arguments="")
 
 
-CARGO_TEST = "cargo test --workspace --features sim --locked"
-
 # The seeds of the simulations differ from those of scripts/test.
 PARTS = [
-    Part("build", Lane.SERVERS, f"{CARGO_TEST} --no-run --tests --test sim", None),
+    Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
     Part("dist", Lane.BATCH, "scripts/package", None),
     long("faults", Lane.TIMED, "--seeds 1-10"),
     Part("faults-long", Lane.TIMED, "scripts/test-long faults --seeds 11 --nodes 5 --rounds 10"),
