@@ -199,7 +199,7 @@ fn durable_write_completes_while_all_other_queues_are_full() {
 
 #[test]
 fn canceled_call_holds_the_write_lock_until_it_ends() {
-    on_disks(async |disk| {
+    on_disk(&std::env::temp_dir(), false, async |disk| {
         let file = disk.open("f", OpenMode::Write).await.unwrap();
         let (step, steps) = flume::bounded(0);
         let mut call = Box::pin(file.call(move |_| steps.iter().count()));
