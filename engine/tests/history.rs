@@ -140,7 +140,7 @@ fn request(measurement: &str, budget_bytes: u64) -> ScanRequest {
 }
 
 fn host(pattern: &str) -> Option<TagFilter> {
-    Some(TagFilter::Matches { name: b"host".to_vec(), pattern: pattern.to_owned() })
+    Some(TagFilter::Matches { name: b"host".to_vec(), pattern: pattern.into() })
 }
 
 /// Returns the bytes that one more day holds, and asserts that they are charged.

@@ -44,7 +44,7 @@ fn matches(filter: Option<&TagFilter>, key: &[u8]) -> bool {
     filter.is_none_or(|filter| match filter {
         TagFilter::Equal { name, value } => *tag(name) == **value,
         TagFilter::NotEqual { name, value } => *tag(name) != **value,
-        TagFilter::NotMatches { name, pattern } => !String::from_utf8_lossy(&tag(name)).contains(pattern),
+        TagFilter::NotMatches { name, pattern } => !String::from_utf8_lossy(&tag(name)).contains(&**pattern),
         _ => panic!("the model does not support {filter:?}"),
     })
 }
@@ -195,7 +195,7 @@ fn results_follow_every_change() -> Result<()> {
         equal("rack", "r,2"),
         equal("_name", "m 2"),
         Some(TagFilter::NotEqual { name: b"rack".to_vec(), value: b"r1".to_vec() }),
-        Some(TagFilter::NotMatches { name: b"rack".to_vec(), pattern: "2".to_owned() }),
+        Some(TagFilter::NotMatches { name: b"rack".to_vec(), pattern: "2".into() }),
         None,
     ];
     for step in 0..72 {

@@ -70,7 +70,7 @@ pub(crate) fn value_filter(value: impl Into<Vec<u8>>, name: Vec<u8>, negated: bo
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
 pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
     let Some(literals) = regex.literals() else {
-        let pattern = regex.translated();
+        let pattern = regex.translated().into();
         return match negated {
             false => TagFilter::Matches { name, pattern },
             true => TagFilter::NotMatches { name, pattern },

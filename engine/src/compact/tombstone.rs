@@ -283,7 +283,7 @@ mod tests {
                     TagFilter::Equal { name: b"host".to_vec(), value: b"a".to_vec() },
                     TagFilter::NotEqual { name: b"rack".to_vec(), value: b"".to_vec() },
                 ]),
-                TagFilter::Matches { name: b"host".to_vec(), pattern: "^z".to_owned() },
+                TagFilter::Matches { name: b"host".to_vec(), pattern: "^z".into() },
                 TagFilter::Constant(false),
             ])),
             time: TimeRange::new(-5, i64::MAX),

@@ -1,5 +1,7 @@
 //! Conditions that select series by their tags.
 
+use super::SharedPattern;
+
 /// A condition on tags only. A missing tag is treated as the empty string.
 #[derive(Debug, Clone, PartialEq)]
 pub enum TagFilter {
@@ -14,11 +16,11 @@ pub enum TagFilter {
     /// An unanchored regular expression search. The coordinator has already validated the pattern.
     Matches {
         name: Vec<u8>,
-        pattern: String,
+        pattern: SharedPattern,
     },
     NotMatches {
         name: Vec<u8>,
-        pattern: String,
+        pattern: SharedPattern,
     },
     And(Vec<TagFilter>),
     Or(Vec<TagFilter>),

@@ -1,16 +1,17 @@
-//! Evaluates tag conditions against series keys. Regular expressions are compiled once.
+//! Evaluates tag conditions against series keys.
 //!
 //! A missing tag is treated as the empty string, so `host != 'a'` matches a series without `host`. The
 //! measurement name is available as the pseudo-tag `_name`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use tidemark_model::series_key;
 use tidemark_model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
 
-use crate::data::TagFilter;
 use crate::data::binary::BinaryCodec;
+use crate::data::{SharedPattern, TagFilter};
 use crate::error::{Error, Result};
 use crate::task::YieldBudget;
 
@@ -52,7 +53,7 @@ pub(crate) enum TagMatcher {
     },
     Matches {
         name: Vec<u8>,
-        pattern: Box<regex::bytes::Regex>,
+        pattern: Arc<CompiledPattern>,
         negated: bool,
     },
     And(Vec<TagMatcher>),
@@ -140,8 +141,8 @@ impl TagMatcher {
         }
     }
 
-    fn regex(name: &[u8], pattern: &str, negated: bool) -> Result<Self> {
-        Ok(Self::Matches { name: name.to_vec(), pattern: Box::new(compile_pattern(pattern)?), negated })
+    fn regex(name: &[u8], pattern: &SharedPattern, negated: bool) -> Result<Self> {
+        Ok(Self::Matches { name: name.to_vec(), pattern: pattern.compiled()?, negated })
     }
 
     /// Returns whether the series with this canonical key matches.
@@ -195,7 +196,9 @@ impl TagMatcher {
     }
 }
 
-pub(crate) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
+pub(crate) type CompiledPattern = regex::bytes::Regex;
+
+pub(crate) fn compile_pattern(pattern: &str) -> Result<CompiledPattern> {
     regex::bytes::RegexBuilder::new(pattern)
         .size_limit(REGEX_BYTES_MAX)
         // The request that sent the pattern is charged for a cache of this size.
@@ -244,8 +247,8 @@ fn take_filter_with_depth(bytes: &mut &[u8], remaining_depth: usize) -> Option<T
         0 => TagFilter::Constant(*bytes.split_off_first()? != 0),
         1 => TagFilter::Equal { name: take_string(bytes)?, value: take_string(bytes)? },
         2 => TagFilter::NotEqual { name: take_string(bytes)?, value: take_string(bytes)? },
-        3 => TagFilter::Matches { name: take_string(bytes)?, pattern: String::take(bytes).ok()? },
-        4 => TagFilter::NotMatches { name: take_string(bytes)?, pattern: String::take(bytes).ok()? },
+        3 => TagFilter::Matches { name: take_string(bytes)?, pattern: SharedPattern::take(bytes).ok()? },
+        4 => TagFilter::NotMatches { name: take_string(bytes)?, pattern: SharedPattern::take(bytes).ok()? },
         5 | 6 => {
             let count = take_varint(bytes)?;
             let mut parts = Vec::new();

@@ -15,7 +15,7 @@ use tidemark_model::{FieldType, TimeRange, Value};
 
 pub use super::chunk::{PartialColumn, ScanChunk};
 pub use super::groups::{GroupValues, Groups, ScanGroup};
-use crate::data::{ShardRef, TagFilter, Window};
+use crate::data::{ShardRef, SharedPattern, TagFilter, Window};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -264,7 +264,7 @@ pub enum Expr {
     /// `left =~ /pattern/`, or `!~` if negated. False if `left` is absent or not a string.
     Matches {
         left: Box<Expr>,
-        pattern: String,
+        pattern: SharedPattern,
         negated: bool,
     },
     /// An InfluxQL math function, identified by its lowercase name, or one of these:

@@ -47,9 +47,6 @@ pub(crate) async fn all_matching_positions<D: Disk>(
     evaluator.evaluate(filter).await
 }
 
-/// Approximate cost in nanoseconds of compiling a regular expression.
-const COMPILE_NS: u64 = 20_000;
-
 /// Number of positions that an `OR` accumulates before it sorts and deduplicates them.
 const UNSORTED_MAX: usize = 16 << 10;
 
@@ -152,9 +149,8 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
 
     async fn positions_matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
         let matcher = TagMatcher::new(filter)?;
-        // Charge the yield budget for compiling the pattern. The per-value charges do not cover it if the tag
-        // has no values.
-        matcher.cost().charge(self.yield_budget, COMPILE_NS).await;
+        // The first use compiles the pattern, also if the tag has no values.
+        matcher.cost().charge(self.yield_budget, 0).await;
         let is_match = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
         let matching = self.positions_where(name, matcher.cost(), is_match).await?;
         if !is_match(b"") {

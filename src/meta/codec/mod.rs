@@ -409,7 +409,7 @@ pub(super) mod tests {
         let filter = TagFilter::And(vec![
             TagFilter::Equal { name: b"host".to_vec(), value: b"a".to_vec() },
             TagFilter::Or(vec![
-                TagFilter::NotMatches { name: b"dc".to_vec(), pattern: string("^x") },
+                TagFilter::NotMatches { name: b"dc".to_vec(), pattern: "^x".into() },
                 TagFilter::Constant(true),
             ]),
         ]);

@@ -31,7 +31,7 @@ pub(crate) fn scan_expr(expr: &Typed, leaf: &mut dyn FnMut(&Typed) -> Option<Sca
             (Some(op), _) => binary(op, scan_expr(left, leaf)?, scan_expr(right, leaf)?),
             (None, Node::Regex(regex)) => ScanExpr::Matches {
                 left: Box::new(scan_expr(left, leaf)?),
-                pattern: regex.translated(),
+                pattern: regex.translated().into(),
                 negated: *op == BinaryOp::NotMatches,
             },
             (None, _) => bail!("unsupported expression: {} needs a regex", op.symbol()),

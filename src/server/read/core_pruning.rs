@@ -163,7 +163,7 @@ mod tests {
     fn unprunable_filters_select_all_cores() {
         let index = build_index(&[&["m,h=a"], &["m,h=b"], &["m"]]);
         let not_equal = TagFilter::NotEqual { name: b"h".to_vec(), value: b"a".to_vec() };
-        let regex = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".to_owned() };
+        let regex = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".into() };
         for filter in [
             tag_equals("h", ""),
             tag_equals("_name", "m"),

@@ -107,7 +107,7 @@ fn expr() -> impl Strategy<Value = Expr> {
             }),
             (inner.clone(), any::<bool>()).prop_map(|(left, negated)| Expr::Matches {
                 left: Box::new(left),
-                pattern: "a+".to_owned(),
+                pattern: "a+".into(),
                 negated
             }),
             prop::collection::vec(inner, 0..3)

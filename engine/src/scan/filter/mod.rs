@@ -18,13 +18,14 @@
 //! * Bitwise operators apply to integers and booleans.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
 
 use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
-use crate::index::tag_filter::compile_pattern;
+use crate::index::tag_filter::CompiledPattern;
 #[cfg(test)]
 use tidemark_model::FieldType;
 
@@ -87,7 +88,7 @@ enum Node {
     },
     Matches {
         left: Box<Node>,
-        pattern: Box<regex::bytes::Regex>,
+        pattern: Arc<CompiledPattern>,
         negated: bool,
     },
     Call {
@@ -235,7 +236,7 @@ impl Node {
             },
             Expr::Matches { left, pattern, negated } => Self::Matches {
                 left: Box::new(Self::compile(left, fields)?),
-                pattern: Box::new(compile_pattern(pattern)?),
+                pattern: pattern.compiled()?,
                 negated: *negated,
             },
             Expr::Call { name, arguments } if name == "CASE" => Self::Case(

@@ -9,6 +9,7 @@ use tidemark_model::{FieldType, Value};
 
 use super::super::request::BinaryOp;
 use crate::data::{Bitmap, Column, ColumnData, StringColumn};
+use crate::index::tag_filter::CompiledPattern;
 
 /// The result type of dividing two integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -504,7 +505,7 @@ fn unsigned_arithmetic(
 /// Matches each string against `pattern`. Absent and non-string values are false, even if `negated`.
 pub(super) fn matches<'a>(
     left: Operand<'a>,
-    pattern: &regex::bytes::Regex,
+    pattern: &CompiledPattern,
     negated: bool,
     rows: usize,
 ) -> Operand<'a> {

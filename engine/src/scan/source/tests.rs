@@ -175,7 +175,7 @@ fn regex_filter_yields_after_every_value_and_key() {
         Sources::open(&[shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
     });
     // All series match, so the scan first tests every tag value and then every series key.
-    let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
+    let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".into() };
     let count_yields = |should_yield: fn() -> bool| {
         set_preemption_check(should_yield);
         let mut series_count = 0;
