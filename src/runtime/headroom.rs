@@ -8,9 +8,9 @@ use std::sync::RwLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::core_thread::Io;
-use crate::host::{FILES_FREE_MIN, probe_descriptors};
-use crate::{PlainError, helper};
+use crate::core_thread::{Features, Io};
+use crate::host::{FILES_FREE_MIN, Host, probe_descriptors};
+use crate::{PlainError, helper, locked_memory};
 
 /// The core and four I/O threads on epoll. On io_uring, two I/O threads, an idle thread of glommio and at
 /// least one of the kernel's workers.
@@ -63,11 +63,24 @@ fn available_threads(wanted: usize) -> usize {
     ids.len()
 }
 
+/// Returns how `cores` cores run on io_uring: with glommio, unless its rings would exceed a limit. Call it
+/// after the listeners are bound.
+pub fn ring_io(host: &Host, cores: usize) -> Io {
+    let features = Features::Deferred;
+    let locked_bytes = cores * locked_memory::bytes_with_glommio(locked_memory::page_bytes());
+    if locked_bytes as u64 <= host.memlock_bytes && check_descriptors(Io::Ring(features), cores).is_ok() {
+        Io::Ring(features)
+    } else {
+        Io::RingWithoutGlommio(features)
+    }
+}
+
 /// Checks that `cores` cores can open their descriptors. Call it after the listeners are bound.
 pub fn check_descriptors(io: Io, cores: usize) -> Result<(), PlainError> {
     let reactor_descriptors = match io {
         // A ring and an eventfd, and glommio's three rings and eventfd.
         Io::Ring(_) => 6,
+        Io::RingWithoutGlommio(_) => 2,
         Io::Epoll => 3,
     };
     // Each core also needs a WAL segment and a data file.
@@ -79,4 +92,17 @@ pub fn check_descriptors(io: Io, cores: usize) -> Result<(), PlainError> {
         )
         .into()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn glommio_is_used_only_if_its_rings_fit_in_locked_memory() {
+        let needed = 2 * locked_memory::bytes_with_glommio(locked_memory::page_bytes()) as u64;
+        let choose = |memlock_bytes| ring_io(&Host { memlock_bytes, ..crate::host::detect() }, 2);
+        assert_eq!(choose(needed), Io::Ring(Features::Deferred));
+        assert_eq!(choose(needed - 1), Io::RingWithoutGlommio(Features::Deferred));
+    }
 }

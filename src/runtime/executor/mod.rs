@@ -1,7 +1,7 @@
 //! A core's executor, which runs queues of tasks in time slices and sleeps in its reactor.
 //!
-//! Both backends use it. They differ in the reactor, and in what chooses the next queue: [`glommio`] on
-//! io_uring, and [`shares`] on epoll.
+//! Both backends use it. They differ in the reactor. [`glommio`] chooses the next queue wherever it can
+//! start, and [`shares`] elsewhere.
 //!
 //! Invariant: waking a task or dropping a waker only queues the task. It never runs or drops it, so events
 //! can be collected in the middle of another task.
@@ -47,6 +47,8 @@ thread_local! {
 pub enum Io {
     /// On io_uring, with as many of these features as the kernel has.
     Ring(Features),
+    /// The same, for a process whose limits leave no room for glommio's unused rings.
+    RingWithoutGlommio(Features),
     Epoll,
 }
 
@@ -56,7 +58,8 @@ pub(crate) struct Executor {
     inbox: Arc<Inbox>,
     reactor: Rc<Reactor>,
     /// Set on io_uring.
-    ring: Option<(Rc<Ring>, glommio::Scheduler)>,
+    ring: Option<Rc<Ring>>,
+    glommio: Option<glommio::Scheduler>,
     io_threads: Rc<IoThreads>,
     has_stopped: Cell<bool>,
     running_queue: Cell<Priority>,
@@ -78,12 +81,10 @@ pub(crate) struct Executor {
 impl Executor {
     /// Creates the calling thread's executor, with its reactor and file I/O threads.
     pub(crate) fn install(io: Io, may_spin: bool) -> io::Result<Rc<Self>> {
+        // First, because glommio panics if its probe of the kernel finds no locked memory.
+        let glommio = matches!(io, Io::Ring(_)).then(glommio::Scheduler::new).transpose()?;
         let ring = match io {
-            Io::Ring(features) => {
-                // First, because glommio panics if its probe of the kernel finds no locked memory.
-                let scheduler = glommio::Scheduler::new()?;
-                Some((Ring::install(features)?, scheduler))
-            }
+            Io::Ring(features) | Io::RingWithoutGlommio(features) => Some(Ring::install(features)?),
             Io::Epoll => None,
         };
         let (reactor, now) = (Reactor::install()?, Instant::now());
@@ -93,6 +94,7 @@ impl Executor {
             inbox: Arc::new(Inbox::new(reactor.notifier())),
             reactor,
             ring,
+            glommio,
             io_threads: IoThreads::install()?,
             has_stopped: Cell::new(false),
             running_queue: Cell::new(Priority::Control),
@@ -144,7 +146,7 @@ impl Executor {
 
     /// Returns whether another thread, of this process or the kernel, needs this CPU to finish file I/O.
     fn is_disk_busy(&self) -> bool {
-        self.ring.as_ref().is_some_and(|(ring, _)| ring.is_writing()) || self.io_threads.is_busy()
+        self.ring.as_ref().is_some_and(|ring| ring.is_writing()) || self.io_threads.is_busy()
     }
 
     pub(crate) fn running_queue(&self) -> Priority {
@@ -180,13 +182,13 @@ impl Executor {
             main_output.set(Some(main.await));
             executor.has_stopped.set(true);
         });
-        match &self.ring {
-            Some((_, scheduler)) => scheduler.run(self),
+        match &self.glommio {
+            Some(scheduler) => scheduler.run(self),
             None => shares::run(self),
         }
         CURRENT.take();
         drop(self.queues.take());
-        self.ring.iter().for_each(|(ring, _)| ring.finish());
+        self.ring.iter().for_each(|ring| ring.finish());
         self.io_threads.finish_calls();
         output.take().expect("BUG: the executor stopped before its main task")
     }

@@ -1,4 +1,4 @@
-//! Chooses which queue runs next on epoll, where glommio cannot start.
+//! Chooses which queue runs next where glommio cannot start: on epoll, and under very low limits.
 //!
 //! A queue's virtual time is its run time divided by its shares. The queue with the lowest one runs next.
 

@@ -15,7 +15,7 @@ use crate::{Runtime, SPIN_WAIT_MAX};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn backends() -> impl Iterator<Item = Io> {
-    Features::ALL.into_iter().map(Io::Ring).chain([Io::Epoll])
+    Features::ALL.into_iter().map(Io::Ring).chain([Io::RingWithoutGlommio(Features::Deferred), Io::Epoll])
 }
 
 /// Runs `test` on epoll, and on io_uring with each level of features.

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use super::machine::set_limit;
 use crate::support::seccomp::Filter;
 use crate::support::{Node, free_port, wait_until};
 
@@ -34,6 +35,12 @@ fn check_falls_back(reason: &str, prepare: fn(&mut Command)) {
     assert!(log.contains("io=epoll") && !log.contains("io=io_uring"), "{log}");
     let error = Node::startup_error_with_command(&config("io_uring"), prepare);
     assert!(error.contains(reason) && error.contains("[engine] io"), "{error}");
+}
+
+/// This is the lowest limit with which release 0.2.0 starts two cores.
+#[test]
+fn io_uring_starts_with_32_descriptors() {
+    check_serves("io_uring", |command| set_limit(command, libc::RLIMIT_NOFILE, 32));
 }
 
 #[test]

@@ -13,7 +13,7 @@ const DAY_NS: i64 = 86_400 * 1_000_000_000;
 /// Lower than any system's default limit for a service.
 const FD_LIMIT: usize = 96;
 
-fn set_limit(command: &mut Command, resource: libc::__rlimit_resource_t, value: u64) {
+pub(super) fn set_limit(command: &mut Command, resource: libc::__rlimit_resource_t, value: u64) {
     let limit = libc::rlimit { rlim_cur: value, rlim_max: value };
     // SAFETY: `setrlimit` is safe to call between fork and exec.
     unsafe {

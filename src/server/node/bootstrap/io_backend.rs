@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidemark_config::Config;
-use tidemark_runtime::core_thread::{CoreThread, Features, Io, start_core};
+use tidemark_runtime::core_thread::{CoreThread, Io, start_core};
 use tidemark_runtime::host::{self, Host};
 use tidemark_runtime::{LocalFuture, PlainError, Runtime, headroom};
 
@@ -78,7 +78,7 @@ impl IoBackend {
         cpus: &[Option<usize>],
     ) -> Result<Vec<(CoreThread<()>, flume::Sender<CoreEntry>)>, PlainError> {
         let io = match self {
-            Self::IoUring => Io::Ring(Features::Deferred),
+            Self::IoUring => headroom::ring_io(host, cpus.len()),
             Self::Epoll => Io::Epoll,
         };
         headroom::check_descriptors(io, cpus.len())?;
