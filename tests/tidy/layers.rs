@@ -122,7 +122,13 @@ fn engine_reads_no_clock_and_spawns_no_task() {
     let violations = occurrences(
         &["engine/src/"],
         &words,
-        &["engine/src/disk/io_threads.rs", "engine/src/disk/direct/", "engine/src/disk/write_lock.rs"],
+        &[
+            "engine/src/disk/io_threads.rs",
+            "engine/src/disk/direct/",
+            "engine/src/disk/write_lock.rs",
+            // It only reads the ID of the current thread.
+            "engine/src/data/shared_pattern.rs",
+        ],
     );
     assert_none(&violations, "the engine's caller provides time and tasks");
 }
