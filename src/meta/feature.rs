@@ -50,6 +50,8 @@ pub enum Feature {
     WrongClockReports,
     /// Batches whose tables are compressed.
     CompressedBatches,
+    /// Schema queries for one page of a listing.
+    ListingPages,
     /// TSM files of format 3.
     ExtendedFiles,
 }
@@ -79,7 +81,7 @@ impl Feature {
             | Self::Rewinds
             | Self::SnapshotPieces
             | Self::WrongClockReports => 5,
-            Self::CompressedBatches | Self::ExtendedFiles => 6,
+            Self::CompressedBatches | Self::ListingPages | Self::ExtendedFiles => 6,
         }
     }
 }

@@ -38,6 +38,7 @@ pub(crate) mod merger;
 mod open_chunk;
 pub mod order_key;
 pub(crate) mod ordered;
+pub mod page;
 pub mod partial;
 pub(crate) mod passes;
 pub(crate) mod projection;

@@ -15,6 +15,7 @@ use tidemark_model::{FieldType, TimeRange, Value};
 
 pub use super::chunk::{PartialColumn, ScanChunk};
 pub use super::groups::{GroupValues, Groups, ScanGroup};
+use super::page::{PageReply, PageRequest};
 use crate::data::{ShardRef, SharedPattern, TagFilter, Window};
 use crate::error::{Error, Result};
 
@@ -339,6 +340,8 @@ pub enum SchemaQueryKind {
     TagValues { keys: Vec<Vec<u8>> },
     /// Counts for EXPLAIN: series, files, blocks, bytes.
     Cost,
+    /// One page of series keys or tag values. The limit does not apply.
+    Page(PageRequest),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -361,6 +364,7 @@ pub enum SchemaQueryReply {
     /// (measurement, key, value), sorted, distinct.
     TagValues(Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>),
     Cost(ScanCost),
+    Page(PageReply),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::data::TagFilter;
+use tidemark_engine::scan::page::{ItemWindow, PageReply, PageRequest};
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanChunk, ScanCost, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
@@ -163,6 +164,14 @@ impl DataSource for FakeSource {
                         })
                         .collect(),
                 ),
+                SchemaQueryKind::Page(PageRequest { kind, from, bytes_max }) => {
+                    let mut window: ItemWindow = ItemWindow::new(kind.order(), from.clone(), *bytes_max, Default::default());
+                    for item in core_series.iter().flat_map(|(key, ..)| kind.items_of(key.as_bytes())) {
+                        window.add(&item)?;
+                    }
+                    let items = std::iter::from_fn(|| window.pop()).map(|(item, ())| item).collect();
+                    SchemaQueryReply::Page(PageReply { items, next: window.end().map(Vec::from) })
+                }
                 SchemaQueryKind::Cost => SchemaQueryReply::Cost(ScanCost::default()),
             });
         }

@@ -228,6 +228,7 @@ impl DataSource for MemorySource {
                 values.dedup();
                 SchemaQueryReply::TagValues(values)
             }
+            SchemaQueryKind::Page(_) => unreachable!("this source does not support pages"),
             SchemaQueryKind::Cost => {
                 let requested = request.measurements.as_deref().unwrap_or_default();
                 let is_match =

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use tidemark_engine::Result;
+use tidemark_engine::scan::page::PageReply;
 use tidemark_engine::scan::request::SchemaQueryReply;
 use tidemark_memory::{QueryAccount, Reservation};
 
@@ -48,7 +49,7 @@ impl ReplyMemory {
 pub(super) fn reply_bytes(reply: &SchemaQueryReply) -> u64 {
     let name = |name: &Vec<u8>| (NAME_BYTES + name.len()) as u64;
     match reply {
-        SchemaQueryReply::Measurements(names) | SchemaQueryReply::Series(names) => {
+        SchemaQueryReply::Measurements(names) | SchemaQueryReply::Series(names) | SchemaQueryReply::Page(PageReply { items: names, .. }) => {
             names.iter().map(name).sum()
         }
         SchemaQueryReply::Schema(schemas) => {

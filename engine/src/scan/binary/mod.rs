@@ -8,6 +8,7 @@ mod pushdown;
 
 use tidemark_model::FieldType;
 
+use super::page::{ItemKind, ItemOrder, PageReply, PageRequest};
 use super::request::*;
 use crate::data::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
 use crate::data::column_binary::{put_numbers, take_numbers};
@@ -132,7 +133,13 @@ binary_enum!(SchemaQueryKind, "unknown schema query kind", {
     3 => TagValues { keys },
     4 => Cost,
     5 => TopSeries { order, rows },
+    6 => Page(request),
 });
+
+binary_struct!(PageRequest { kind, from, bytes_max });
+binary_struct!(PageReply { items, next });
+binary_enum!(ItemKind { 0 => Series(order), 1 => TagValues { keys, merges_keys } });
+binary_enum!(ItemOrder { 0 => Bytes, 1 => Tags });
 
 binary_enum!(SeriesOrder, "unknown series order", { 0 => Tags, 1 => TagSets(names) });
 
@@ -142,6 +149,7 @@ binary_enum!(SchemaQueryReply, "unknown schema query reply", {
     2 => Series(keys),
     3 => TagValues(values),
     4 => Cost(cost),
+    5 => Page(page),
 });
 
 impl BinaryCodec for Expr {

@@ -11,6 +11,7 @@
 mod checkpoints;
 mod file_batch;
 mod listing;
+mod page;
 mod reader;
 
 use tidemark_memory::{QueryAccount, Reservation};
@@ -41,6 +42,10 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
     charge: Option<Reservation<QueryAccount>>,
 ) -> Result<SchemaQueryReply> {
     let (budget, yield_budget) = (Budget::new(request.budget_bytes, charge), YieldBudget::new());
+    if let SchemaQueryKind::Page(page) = &request.kind {
+        let reader = SchemaReader::new(request, &budget, &yield_budget)?;
+        return Box::pin(page::read_page(&reader, page, shards)).await.map(SchemaQueryReply::Page);
+    }
     if request.kind == SchemaQueryKind::Cost {
         let request = SchemaQuery { kind: SchemaQueryKind::Measurements, ..request.clone() };
         let reader = SchemaReader::new(&request, &budget, &yield_budget)?;

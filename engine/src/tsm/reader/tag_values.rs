@@ -63,6 +63,13 @@ impl<D: Disk> TsmReader<D> {
 }
 
 impl<D: Disk> TagValues<D> {
+    /// Skips the pages that have only smaller values. Must precede the first call of [`next`](Self::next).
+    pub(crate) fn skip_pages_before(&mut self, value: &[u8]) {
+        let key = [&self.prefix, value].concat();
+        let after = self.directory.partition_point(|page| page.first_key <= key);
+        self.next_page = self.next_page.max(after.saturating_sub(1));
+    }
+
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
         loop {
             if self.at >= self.page.bytes.len() {
