@@ -5,6 +5,7 @@ use tidemark_engine::Result;
 use tidemark_engine::codec::Format;
 use tidemark_engine::data::{BatchBuilder, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter};
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::scan::page::{ItemKind, ItemOrder, PageRequest};
 use tidemark_engine::scan::query_schema;
 use tidemark_engine::scan::request::SchemaQueryKind::{
     self, Measurements, Schema, Series, TagValues, TopSeries,
@@ -172,6 +173,29 @@ impl Fixture {
         Ok(lookups() - before)
     }
 
+    /// Compares all pages of a listing with the model, and returns their lookups in the block cache.
+    fn check_pages(&self, kind: &ItemKind, series: Option<TagFilter>, bytes_max: u64) -> Result<u64> {
+        let lookups = || self.store.stats().block_cache_hits + self.store.stats().block_cache_misses;
+        let (before, mut next, mut items) = (lookups(), Some(Vec::new()), Vec::new());
+        while let Some(from) = next {
+            let page = SchemaQueryKind::Page(PageRequest { kind: kind.clone(), from, bytes_max });
+            let request = request(page, series.clone(), 0);
+            let views = block_on(self.store.read_views(&request.shards))?;
+            let SchemaQueryReply::Page(page) = block_on(query_schema(views, &request, None))? else {
+                panic!()
+            };
+            assert!(page.items.len() == 1 || page.items.concat().len() as u64 <= bytes_max);
+            items.extend(page.items);
+            next = page.next;
+        }
+        let matching = self.values.iter().filter(|(key, ..)| matches(series.as_ref(), key));
+        let mut expected = Vec::from_iter(matching.flat_map(|(key, ..)| kind.items_of(key)));
+        expected.sort_by(|a, b| kind.order().compare(a, b));
+        expected.dedup();
+        assert!(items == expected, "{kind:?} where {series:?}, in pages of {bytes_max} bytes");
+        Ok(lookups() - before)
+    }
+
     /// Returns the most lookups that any request takes.
     fn check_all(&self) -> Result<u64> {
         requests().iter().try_fold(0, |most, request| Ok(self.check(request)?.max(most)))
@@ -181,6 +205,57 @@ impl Fixture {
 fn delete_all() -> DeleteRequest {
     let (shards, time) = ((0..WEEKS).map(shard).collect(), TimeRange::ALL);
     DeleteRequest { shards, measurement: None, series: None, time, version: None, fields: None }
+}
+
+fn item_kinds() -> [ItemKind; 4] {
+    let values =
+        |merges_keys| ItemKind::TagValues { keys: vec![b"host".into(), b"host2".into()], merges_keys };
+    [ItemKind::Series(ItemOrder::Bytes), ItemKind::Series(ItemOrder::Tags), values(false), values(true)]
+}
+
+#[test]
+fn pages_list_each_item_once_from_caches_and_files_and_after_deletes() -> Result<()> {
+    let mut keys = Vec::new();
+    for name in ["m", "m!", r"m\ 1", "m1"] {
+        keys.push(name.to_owned());
+        for value in ["a", "a!", r"a\ b", r"a\,", "a1", "a\0"] {
+            keys.push(format!("{name},host2={value}"));
+            keys.push(format!("{name},host={value},rack=r{}", keys.len() % 3));
+        }
+    }
+    let mut fixture = Fixture::new()?;
+    for week in 0..3 {
+        fixture.write(week, keys.iter().step_by(3 - week as usize).cloned(), "v")?;
+    }
+    for step in 0..3 {
+        for kind in &item_kinds() {
+            for bytes_max in [0, 500] {
+                fixture.check_pages(kind, None, bytes_max)?;
+                fixture.check_pages(kind, equal("rack", "r1"), bytes_max)?;
+            }
+        }
+        fixture.snapshot(2 - step)?;
+        fixture.delete(equal("host", ["a1", "a", "a!"][step as usize]), TimeRange::new(step as i64, 3))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn pages_take_linear_time() -> Result<()> {
+    let lookups = |count: u64| -> Result<Vec<u64>> {
+        let (mut fixture, mut lookups) = (Fixture::new()?, Vec::new());
+        let host = |at: u64| format!("{:016x}", at.wrapping_mul(0x9e37_79b9_7f4a_7c15)).repeat(16);
+        fixture.write(0, (0..count).map(|at| format!("m,host={},rack=r{}", host(at), at % 2)), "v")?;
+        fixture.snapshot(0)?;
+        for kind in &item_kinds()[..3] {
+            lookups.push(fixture.check_pages(kind, None, 32 << 10)?);
+            lookups.push(fixture.check_pages(kind, equal("rack", "r1"), 32 << 10)?);
+        }
+        Ok(lookups)
+    };
+    let (few, many) = (lookups(1_500)?, lookups(6_000)?);
+    assert!(few.iter().zip(&many).all(|(few, many)| *many < 6 * few), "{few:?}, then {many:?}");
+    Ok(())
 }
 
 #[test]

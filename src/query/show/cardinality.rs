@@ -3,19 +3,25 @@
 //! Without EXACT, FROM, WHERE, GROUP BY, LIMIT or OFFSET, series and measurements are counted over the whole
 //! database and returned as one number. All other forms count per measurement and GROUP BY tag set within one
 //! retention policy.
+//!
+//! Counts are exact. They are taken from a sorted [`Listing`], so their memory does not depend on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use tidemark_engine::scan::page::{ItemKind, ItemOrder};
 use tidemark_engine::task::sort::{drop_gradually, union};
 use tidemark_influxql::ast::{CardinalitySubject, Dimension, Expr, ShowCardinality};
 use tidemark_model::{TimeRange, series_key};
 
+use super::ShowContext;
+use super::group_counts::{CountSender, Counted, count_groups, count_series};
+use super::listing::Listing;
 use super::schema::{self, Condition, MeasurementFilter};
 use super::tags::keys_matching;
-use super::{ROW_NS, ShowContext};
 use crate::error::{QueryError, Result, bail};
-use crate::result::{Cell, ChunkSplit, ResultSink, Series};
-use crate::source::DataSource;
+use crate::result::ResultSink;
+use crate::source::merge_schema::merge_schemas;
+use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::reject_compared_names;
 
 pub async fn cardinality(
@@ -42,131 +48,124 @@ pub async fn cardinality(
         };
         bail!("{statement_name} doesn't support time in WHERE clause");
     }
-    if is_estimate {
-        let count = estimate(statement, context, source).await?;
-        return sink.series(count_series(b"", Vec::new(), "cardinality estimation", count)).await;
+    if !is_estimate {
+        return count_by_group(statement, context, source, sink).await;
     }
-    let groups = distinct_by_group(statement, context, source).await?;
-    // Each result series has a single row, so any OFFSET skips the whole result.
-    if statement.offset > 0 {
-        return Ok(());
-    }
-    for ((measurement, tags), items) in groups {
-        if !items.is_empty() {
-            sink.series(count_series(&measurement, tags, "count", items.len() as u64)).await?;
-        }
-        drop_gradually(items, context.yield_budget).await;
-    }
-    Ok(())
+    // A database that does not exist has nothing to count.
+    let policies = source.policies(context.required_database()?).unwrap_or_default();
+    let scope = Vec::from_iter(policies.into_iter().map(|policy| (policy, MeasurementFilter::all())));
+    let count = match statement.subject {
+        CardinalitySubject::Measurement => count_measurements(&scope, context, source).await?,
+        _ => count_all_series(&scope, context, source).await?,
+    };
+    sink.series(count_series(b"", "cardinality estimation", count)).await
 }
 
-fn count_series(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count: u64) -> Series {
-    let count = Cell::Integer(i64::try_from(count).unwrap_or(i64::MAX));
-    Series { tags, split: ChunkSplit::Rows, ..Series::from_rows(name, &[column], vec![vec![count]]) }
-}
-
-/// Returns the number of series or measurements in the database. The count is exact unless a retention
-/// policy's series keys exceed the query's memory limit. That policy then contributes the sum of its shards'
-/// series counts, which counts a series once per shard.
-async fn estimate(
-    statement: &ShowCardinality,
+/// Counts the measurements by their names, or by their series if the names do not fit in memory.
+async fn count_measurements(
+    scope: &[(PolicyName, MeasurementFilter)],
     context: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
-    // A database that does not exist has nothing to count.
-    let Ok(policies) = source.policies(context.required_database()?) else { return Ok(0) };
     let mut distinct = Vec::new();
-    let mut estimated = 0;
-    for policy in policies {
-        if statement.subject == CardinalitySubject::Measurement {
-            let names = schema::measurements(source, &policy, &MeasurementFilter::all(), context).await?;
-            distinct = union(distinct, names, context.yield_budget).await;
-            continue;
-        }
-        match schema::series(source, &policy, &MeasurementFilter::all(), &Condition::default(), 0, context)
-            .await
-        {
-            Ok(keys) => {
-                distinct = union(distinct, keys, context.yield_budget).await;
-            }
+    for (policy, all) in scope {
+        match schema::measurements(source, policy, all, context).await {
             Err(QueryError::MemoryLimitExceeded { .. }) => {
-                estimated += schema::cost(source, &policy, context).await?.series;
+                return count_prefixes(scope, series_key::measurement_escaped, context, source).await;
             }
-            Err(error) => return Err(error),
+            names => distinct = union(distinct, names?, context.yield_budget).await,
         }
     }
     let count = distinct.len() as u64;
     drop_gradually(distinct, context.yield_budget).await;
-    Ok(count + estimated)
+    Ok(count)
 }
 
-/// A measurement name and a tag set. The name is empty when measurements are being counted.
-type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
+/// If the keys do not fit in memory, and a node of an earlier release prevents reading them in pages, a
+/// series counts once for each core that has it.
+async fn count_all_series(
+    scope: &[(PolicyName, MeasurementFilter)],
+    context: &ShowContext<'_>,
+    source: &impl DataSource,
+) -> Result<u64> {
+    let exact = count_prefixes(scope, |key| key, context, source).await;
+    let Err(QueryError::MemoryLimitExceeded { .. }) = exact else { return exact };
+    let mut count = 0;
+    for (policy, _) in scope {
+        count += schema::cost(source, policy, context).await?.series;
+    }
+    Ok(count)
+}
 
-/// Returns, for each group, the distinct items being counted: series keys, measurement names, tag keys, tag
-/// values or field keys.
-async fn distinct_by_group(
+/// Returns the number of distinct prefixes of the series keys.
+async fn count_prefixes(
+    scope: &[(PolicyName, MeasurementFilter)],
+    prefix_of: fn(&[u8]) -> &[u8],
+    context: &ShowContext<'_>,
+    source: &impl DataSource,
+) -> Result<u64> {
+    let kind = ItemKind::Series(ItemOrder::Tags);
+    let mut series = Listing::open(source, context, scope, &Condition::default(), kind, 0).await?;
+    let (mut count, mut previous) = (0, Vec::new());
+    while let Some(prefix) = series.next().await?.map(prefix_of) {
+        count += u64::from(prefix != previous);
+        prefix.clone_into(&mut previous);
+    }
+    series.close().await;
+    Ok(count)
+}
+
+async fn count_by_group(
     statement: &ShowCardinality,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-) -> Result<BTreeMap<Group, BTreeSet<Vec<u8>>>> {
+    sink: &mut dyn ResultSink,
+) -> Result<()> {
     let condition = Condition::new(statement.condition.as_ref(), context)?;
     condition.expr.iter().try_for_each(reject_compared_names)?;
-    let mut groups: BTreeMap<Group, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
-        let selected_keys = match &statement.subject {
-            CardinalitySubject::TagValues(keys) => {
-                keys_matching(keys, source, &policy, &names, context).await?
-            }
-            _ => Vec::new(),
-        };
-        let needs_schema =
-            statement.subject == CardinalitySubject::FieldKey || !statement.dimensions.is_empty();
-        let schemas = match needs_schema {
-            true => schema::schema(source, &policy, &names, TimeRange::ALL, context).await?,
-            false => Vec::new(),
-        };
-        let all_tags: BTreeSet<&[u8]> =
-            schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
-        let grouping = dimensions(&statement.dimensions, &all_tags)?;
-        for key in schema::series(source, &policy, &names, &condition, 0, context).await? {
-            let measurement = series_key::measurement(&key).into_owned();
-            let tags = grouping
-                .iter()
-                .map(|tag| (tag.clone(), series_key::tag_value(&key, tag).unwrap_or_default().into_owned()))
-                .collect();
-            let name = if statement.subject == CardinalitySubject::Measurement {
-                Vec::new()
-            } else {
-                measurement.clone()
-            };
-            context.yield_budget.consume(ROW_NS).await;
-            let items = groups.entry((name, tags)).or_default();
-            match &statement.subject {
-                CardinalitySubject::Series => {
-                    items.insert(key);
-                }
-                CardinalitySubject::Measurement => {
-                    items.insert(measurement);
-                }
-                CardinalitySubject::TagKey => {
-                    items.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()))
-                }
-                CardinalitySubject::TagValues(_) => items.extend(
-                    series_key::tags(&key)
-                        .filter(|(tag, _)| selected_keys.iter().any(|key| key == tag.as_ref()))
-                        .map(|(_, value)| value.into_owned()),
-                ),
-                CardinalitySubject::FieldKey => {
-                    let schema = schemas.iter().find(|schema| schema.measurement == measurement);
-                    items.extend(
-                        schema.into_iter().flat_map(|schema| &schema.fields).map(|(name, _)| name.clone()),
-                    );
-                }
-            }
+    let scope = MeasurementFilter::by_policy(&statement.sources, context, source)?;
+    let needs_schema = statement.subject == CardinalitySubject::FieldKey
+        || statement.dimensions.iter().any(|dimension| !matches!(dimension.expr, Expr::VarRef(_)));
+    let (mut keys, mut schemas) = (BTreeSet::new(), Vec::new());
+    for (policy, names) in &scope {
+        if let CardinalitySubject::TagValues(key_match) = &statement.subject {
+            keys.extend(keys_matching(key_match, source, policy, names, context).await?);
+        }
+        if needs_schema {
+            merge_schemas(
+                &mut schemas,
+                schema::schema(source, policy, names, TimeRange::ALL, context).await?,
+            );
         }
     }
-    Ok(groups)
+    let all_tags = schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
+    let (keys, dimensions) = (Vec::from_iter(keys), dimensions(&statement.dimensions, &all_tags)?);
+    // Each result series has a single row, so any OFFSET skips the whole result.
+    if statement.offset > 0 {
+        return Ok(());
+    }
+    let open = |kind| Listing::open(source, context, &scope, &condition, kind, 0);
+    let mut counts = CountSender::new(sink, &dimensions);
+    let counted = match statement.subject {
+        // The tag index has the values in order, so they need no tallies.
+        CardinalitySubject::TagValues(_) if dimensions.is_empty() => {
+            let mut values = open(ItemKind::TagValues { keys, merges_keys: true }).await?;
+            while let Some(item) = values.next().await? {
+                counts.add(item, 1).await?;
+            }
+            values.close().await;
+            return counts.flush().await;
+        }
+        CardinalitySubject::TagValues(_) => Counted::TagValues(&keys),
+        CardinalitySubject::Series => Counted::Series,
+        CardinalitySubject::Measurement => Counted::Measurements,
+        CardinalitySubject::TagKey => Counted::TagKeys,
+        CardinalitySubject::FieldKey => Counted::Fields(&schemas),
+    };
+    let mut series = open(ItemKind::Series(ItemOrder::Tags)).await?;
+    count_groups(source, context, &mut series, &counted, &mut counts).await?;
+    series.close().await;
+    counts.flush().await
 }
 
 /// Returns the sorted tag keys of a GROUP BY clause.

@@ -165,7 +165,8 @@ impl DataSource for FakeSource {
                         .collect(),
                 ),
                 SchemaQueryKind::Page(PageRequest { kind, from, bytes_max }) => {
-                    let mut window: ItemWindow = ItemWindow::new(kind.order(), from.clone(), *bytes_max, Default::default());
+                    let mut window: ItemWindow =
+                        ItemWindow::new(kind.order(), from.clone(), *bytes_max, Default::default());
                     for item in core_series.iter().flat_map(|(key, ..)| kind.items_of(key.as_bytes())) {
                         window.add(&item)?;
                     }
@@ -176,6 +177,10 @@ impl DataSource for FakeSource {
             });
         }
         Ok(replies)
+    }
+
+    fn supports_listing_pages(&self) -> bool {
+        true
     }
 
     async fn scan(&self, _: &PolicyName, _: &ScanRequest) -> Result<Vec<NoStream>> {

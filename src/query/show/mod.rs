@@ -7,7 +7,10 @@
 pub mod cardinality;
 #[cfg(any(test, feature = "sim"))]
 pub mod fixture;
+mod group_counts;
+mod listing;
 pub mod meta;
+mod rows;
 pub mod schema;
 pub mod tags;
 
@@ -16,17 +19,20 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_engine::task::sort::{drop_gradually, sorted};
+use tidemark_engine::scan::page::{ItemKind, ItemOrder};
+use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
 };
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
-use tidemark_model::{TimeRange, series_key};
+use tidemark_model::TimeRange;
 
 use super::error::{QueryError, Result, bail};
-use super::result::{Cell, ChunkSplit, ResultSink, Series};
+use super::result::{Cell, ChunkSplit, ResultSink};
 use super::source::DataSource;
+use listing::Listing;
+use rows::{Page, RowSender};
 use schema::{Condition, MeasurementFilter};
 
 /// The context of one statement.
@@ -50,23 +56,8 @@ impl<'a> ShowContext<'a> {
     }
 }
 
-/// The rows per result chunk, and the approximate cost in nanoseconds of producing and encoding one row.
-const CHUNK_ROWS: usize = 1_000;
+/// The approximate cost in nanoseconds of producing and encoding one row.
 const ROW_NS: u64 = 300;
-
-/// LIMIT and OFFSET. A limit of 0 means unlimited.
-#[derive(Debug, Clone, Copy)]
-struct Page {
-    limit: u64,
-    offset: u64,
-}
-
-impl Page {
-    /// Returns OFFSET + LIMIT, or 0 if there is no limit.
-    fn rows_needed(&self) -> u64 {
-        if self.limit == 0 { 0 } else { self.offset.saturating_add(self.limit) }
-    }
-}
 
 /// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
 async fn send_page(
@@ -78,44 +69,16 @@ async fn send_page(
     rows: impl Iterator<Item = Vec<Cell>>,
     page: Page,
 ) -> Result<()> {
-    let (mut rows, mut at) = (rows, 0);
-    let end = if page.limit == 0 { u64::MAX } else { page.rows_needed() };
-    let mut chunk = Vec::new();
-    while at < end
+    let (mut rows, mut sender) = (rows, RowSender::new(name, columns, split, page));
+    while !sender.is_full()
         && let Some(row) = rows.next()
     {
-        if at >= page.offset {
-            chunk.push(row);
-        }
-        at += 1;
+        sender.push(row, sink).await?;
         yield_budget.consume(ROW_NS).await;
-        if chunk.len() == CHUNK_ROWS {
-            let chunk = std::mem::take(&mut chunk);
-            sink.series(Series { split, ..Series::from_rows(name, columns, chunk) }).await?;
-        }
     }
-    if !chunk.is_empty() {
-        sink.series(Series { split, ..Series::from_rows(name, columns, chunk) }).await?;
-    }
+    sender.flush(sink).await?;
     drop_gradually(rows, yield_budget).await;
     Ok(())
-}
-
-/// Returns bytes that sort like the list of a series' unescaped measurement, tag keys and tag values. Each of
-/// these ends with `0 0`, and a zero within it becomes `0 1`.
-fn sort_key(key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(key.len() + key.len() / 4);
-    let tags = series_key::tags(key).flat_map(|(tag, value)| [tag, value]);
-    for name in std::iter::once(series_key::measurement(key)).chain(tags) {
-        for &byte in name.iter() {
-            out.push(byte);
-            if byte == 0 {
-                out.push(1);
-            }
-        }
-        out.extend([0, 0]);
-    }
-    out
 }
 
 pub async fn series(
@@ -127,8 +90,9 @@ pub async fn series(
     let condition = Condition::new(statement.condition.as_ref(), context)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
     // As in InfluxDB, series are sorted by unescaped measurement and tags, or by escaped series key if the
-    // condition has a time range. Each entry is a sort key and the series key.
-    let mut keys: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+    // condition has a time range.
+    let kind = ItemKind::Series(if condition.time.is_some() { ItemOrder::Bytes } else { ItemOrder::Tags });
+    let mut scope = Vec::new();
     for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
         // InfluxDB's index is per database. Without a time range, it lists the series of all retention
         // policies, provided that the requested one has a shard.
@@ -137,20 +101,26 @@ pub async fn series(
             None if source.group_ranges(&policy, TimeRange::ALL).is_empty() => Vec::new(),
             None => source.policies(&policy.database)?,
         };
-        for policy in policies {
-            let series_keys =
-                schema::series(source, &policy, &names, &condition, page.rows_needed(), context).await?;
-            let by_key = condition.time.is_some();
-            keys.reserve(series_keys.len());
-            for key in series_keys {
-                keys.push((if by_key { Vec::new() } else { sort_key(&key) }, key));
-                context.yield_budget.consume(ROW_NS).await;
-            }
-        }
+        scope.extend(policies.into_iter().map(|policy| (policy, names.clone())));
     }
-    let keys = sorted(keys, context.yield_budget).await;
-    let rows = keys.into_iter().map(|(_, key)| vec![Cell::String(key)]);
-    send_page(sink, context.yield_budget, ChunkSplit::Rows, b"", &["key"], rows, page).await
+    let mut keys = Listing::open(source, context, &scope, &condition, kind, page.rows_needed()).await?;
+    let mut sender = RowSender::new(b"", &["key"], ChunkSplit::Rows, page);
+    while !sender.is_full()
+        && let Some(key) = keys.next().await?
+    {
+        sender.push(vec![Cell::String(key.to_vec())], sink).await?;
+    }
+    keys.close().await;
+    sender.flush(sink).await
+}
+
+/// Replaces the advice of a memory error, which is meant for SELECT. Most SHOW statements take no time range.
+pub fn with_listing_advice(error: QueryError) -> QueryError {
+    let QueryError::MemoryLimitExceeded { requested, max } = error else { return error };
+    QueryError::statement(format!(
+        "query needs {requested} bytes of memory, {max} are allowed: select fewer measurements or series, or \
+         raise [engine] memory"
+    ))
 }
 
 pub async fn field_keys(

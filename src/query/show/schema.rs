@@ -1,10 +1,11 @@
 //! Sends schema queries to all cores and merges the replies.
 
+use std::rc::Rc;
+
 use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{
-    MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
+    MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
-use tidemark_engine::task::sort::sorted;
 use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_influxql::regex::Pattern;
 use tidemark_model::TimeRange;
@@ -18,12 +19,12 @@ use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::tag_filter;
 
 /// The measurements that a FROM clause selects.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct MeasurementFilter {
     /// Set if there is no FROM clause.
     matches_all: bool,
     exact: Vec<Vec<u8>>,
-    patterns: Vec<Pattern>,
+    patterns: Vec<Rc<Pattern>>,
 }
 
 impl MeasurementFilter {
@@ -77,7 +78,7 @@ impl MeasurementFilter {
     fn add(&mut self, measurement: &Measurement) -> Result<()> {
         match &measurement.name {
             MeasurementName::Name(name) if !name.is_empty() => self.exact.push(name.as_bytes().to_vec()),
-            MeasurementName::Regex(regex) => self.patterns.push(regex.compile()?),
+            MeasurementName::Regex(regex) => self.patterns.push(Rc::new(regex.compile()?)),
             _ => bail!("invalid measurement"),
         }
         Ok(())
@@ -165,7 +166,7 @@ async fn query_schema(
     Ok(merge_schema_replies(source.query_schema(policy, &query).await?, context.yield_budget).await)
 }
 
-fn unexpected_reply<T>() -> Result<T> {
+pub(super) fn unexpected_reply<T>() -> Result<T> {
     debug_assert!(false, "BUG: schema reply does not match the query kind");
     Err(QueryError::statement("BUG: schema reply does not match the query kind"))
 }
@@ -237,33 +238,24 @@ fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
     first
 }
 
-/// Returns the sorted canonical keys of the series that match a condition.
-///
-/// If `count_max` is not 0, the result may omit all but the first `count_max` series. For that purpose,
-/// series are ordered by their tags, or by series key if the condition has a time range.
-pub(crate) async fn series(
+/// Returns the queries that together cover the series that match a condition.
+pub(super) async fn queries(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
     condition: &Condition,
-    count_max: u64,
+    kind: &SchemaQueryKind,
+    limit: u64,
     context: &ShowContext<'_>,
-) -> Result<Vec<Vec<u8>>> {
-    let mut keys = Vec::new();
-    for (filter, measurements) in series_filters(source, policy, names, condition, context).await? {
-        let kind = match count_max > 0 && condition.time.is_none() {
-            true => SchemaQueryKind::TopSeries { order: SeriesOrder::Tags, rows: None },
-            false => SchemaQueryKind::Series,
-        };
-        match query_schema(source, policy, context, measurements, condition.time(), filter, kind, count_max)
-            .await?
-        {
-            None => {}
-            Some(SchemaQueryReply::Series(series_keys)) => keys.push(series_keys),
-            Some(_) => return unexpected_reply(),
+) -> Result<Vec<SchemaQuery>> {
+    let (mut queries, time, budget_bytes) = (Vec::new(), condition.time(), context.budget_bytes);
+    for (series, measurements) in series_filters(source, policy, names, condition, context).await? {
+        if !time.is_empty() && measurements.as_ref().is_none_or(|names| !names.is_empty()) {
+            let (shards, kind) = (Vec::new(), kind.clone());
+            queries.push(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
         }
     }
-    Ok(sorted(concat(keys), context.yield_budget).await)
+    Ok(queries)
 }
 
 /// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, the

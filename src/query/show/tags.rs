@@ -5,12 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use tidemark_engine::scan::page::{ItemKind, ItemOrder, tuple};
 use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, Source, TagKeyMatch};
 use tidemark_influxql::regex::Pattern;
 use tidemark_model::{TimeRange, series_key};
 
+use super::listing::Listing;
+use super::rows::RowSender;
 use super::schema::{self, Condition, MeasurementFilter};
-use super::{Page, ROW_NS, ShowContext, send_page};
+use super::{Page, ShowContext, send_page};
 use crate::error::Result;
 use crate::result::{Cell, ChunkSplit, ResultSink};
 use crate::source::{DataSource, PolicyName};
@@ -31,11 +34,13 @@ pub async fn tag_keys(
                 keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
             }
         } else {
-            for key in schema::series(source, &policy, &names, &condition, 0, context).await? {
-                let tag_keys = keys.entry(series_key::measurement(&key).into_owned()).or_default();
-                tag_keys.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
-                context.yield_budget.consume(ROW_NS).await;
+            let (scope, kind) = ([(policy, names.clone())], ItemKind::Series(ItemOrder::Bytes));
+            let mut series = Listing::open(source, context, &scope, &condition, kind, 0).await?;
+            while let Some(key) = series.next().await? {
+                let tag_keys = keys.entry(series_key::measurement(key).into_owned()).or_default();
+                tag_keys.extend(series_key::tags(key).map(|(tag, _)| tag.into_owned()));
             }
+            series.close().await;
         }
     }
     let matches = statement.keys.as_ref().map(key_matcher).transpose()?;
@@ -74,36 +79,47 @@ pub async fn tag_values(
     }
     let page = Page { limit: statement.limit, offset: statement.offset };
     let count_max = if value_condition.is_none() { page.rows_needed() } else { 0 };
-    let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
+    let (mut scope, mut keys) = (Vec::new(), BTreeSet::new());
     for policy in policies {
         let Some(names) = sources_in(&sources, &policy)? else { continue };
-        let keys = keys_matching(&statement.keys, source, &policy, &names, context).await?;
-        if keys.is_empty() {
-            continue;
-        }
-        let matching_values =
-            schema::tag_values(source, &policy, &names, &keys, &condition, count_max, context).await?;
-        for (measurement, key, value) in matching_values {
-            if value_condition.as_ref().is_none_or(|expr| value_matches(expr, &patterns, &value)) {
-                values.entry(measurement).or_default().insert((key, value));
-            }
-            context.yield_budget.consume(ROW_NS).await;
+        let matching = keys_matching(&statement.keys, source, &policy, &names, context).await?;
+        if !matching.is_empty() {
+            keys.extend(matching);
+            scope.push((policy, names));
         }
     }
-    for (measurement, pairs) in values {
-        let rows = pairs.into_iter().map(|(key, value)| vec![Cell::String(key), Cell::String(value)]);
-        send_page(
-            sink,
-            context.yield_budget,
-            ChunkSplit::Series,
-            &measurement,
-            &["key", "value"],
-            rows,
-            page,
-        )
-        .await?;
+    let kind = ItemKind::TagValues { keys: Vec::from_iter(keys), merges_keys: false };
+    let values = Listing::open(source, context, &scope, &condition, kind, count_max).await?;
+    let is_listed =
+        |value: &[u8]| value_condition.as_ref().is_none_or(|expr| value_matches(expr, &patterns, value));
+    send_values(values, is_listed, page, sink).await
+}
+
+/// Sends a result series for each measurement.
+async fn send_values(
+    mut values: Listing<'_, impl DataSource>,
+    is_listed: impl Fn(&[u8]) -> bool,
+    page: Page,
+    sink: &mut dyn ResultSink,
+) -> Result<()> {
+    let sender_for = |name: &[u8]| RowSender::new(name, &["key", "value"], ChunkSplit::Series, page);
+    let mut sender = sender_for(b"");
+    while let Some(mut item) = values.next().await? {
+        let (measurement, key, value) = (tuple::take(&mut item), tuple::take(&mut item), item);
+        if *measurement != *sender.name() {
+            sender.flush(sink).await?;
+            sender = sender_for(&measurement);
+        }
+        if is_listed(value) {
+            sender.push(vec![Cell::String(key.into_owned()), Cell::String(value.to_vec())], sink).await?;
+        }
+        if sender.is_full() {
+            let next_name = [sender.name(), &[0]].concat();
+            values.seek(tuple::encode(&[&next_name], b"")).await?;
+        }
     }
-    Ok(())
+    values.close().await;
+    sender.flush(sink).await
 }
 
 /// Returns the measurements to read in `policy`, or `None` if every source names another policy.

@@ -7,12 +7,21 @@ use tidemark_model::FieldType;
 
 use super::fixture::{FakeSource, format_result};
 use super::*;
-use crate::result::CollectingSink;
+use crate::result::{CollectingSink, Series};
 
+/// Also checks that the result is the same if a page or a pass holds only one item, or a few.
 fn run_show(text: &str, database: &str) -> std::string::String {
+    let whole = run_within(text, database, 1 << 20);
+    for budget_bytes in [1, 1_000, 2_000] {
+        assert_eq!(run_within(text, database, budget_bytes), whole, "{text} in {budget_bytes} bytes");
+    }
+    whole
+}
+
+fn run_within(text: &str, database: &str, budget_bytes: u64) -> std::string::String {
     let source = FakeSource::recorded();
     let yield_budget = YieldBudget::new();
-    let (now, budget_bytes) = (1_000_000, 1 << 20);
+    let now = 1_000_000;
     let meta = source.meta.borrow().clone();
     let mut sink = CollectingSink::default();
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
@@ -214,6 +223,10 @@ fn cardinality_is_counted_per_measurement_and_tag_set() {
         ("SHOW TAG KEY CARDINALITY", "cpu: 2; disk: 2; gpu: 2; we ird: 1"),
         ("SHOW TAG VALUES CARDINALITY WITH KEY IN (host, region)", "cpu: 4; disk: 2; gpu: 4"),
         ("SHOW TAG VALUES EXACT CARDINALITY WITH KEY = host WHERE region = 'caeast'", "disk: 1; gpu: 1"),
+        (
+            "SHOW TAG VALUES EXACT CARDINALITY FROM cpu WITH KEY = region GROUP BY host",
+            "cpu{host=server01}: 2; cpu{host=server02}: 1",
+        ),
         ("SHOW FIELD KEY CARDINALITY", "cpu: 2; disk: 1; gpu: 1; notags: 1; we ird: 1"),
     ]);
 }
@@ -229,7 +242,7 @@ fn large_results_are_chunked_and_yield() {
             database: "db0",
             retention_policy: "",
             now: 1,
-            budget_bytes: 0,
+            budget_bytes: 1 << 20,
             yield_budget: &yield_budget,
         };
         let Statement::ShowSeries(show) = parse_statement(statement).expect("failed to parse the statement")

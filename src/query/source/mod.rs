@@ -7,6 +7,7 @@
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_influxql::ast::Measurement;
+use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
 
 use super::error::{QueryError, Result};
@@ -63,6 +64,19 @@ pub trait DataSource {
     /// shards that overlap `request.time`.
     async fn query_schema(&self, policy: &PolicyName, request: &SchemaQuery)
     -> Result<Vec<SchemaQueryReply>>;
+
+    /// Returns whether all nodes understand schema queries for a page of a listing.
+    fn supports_listing_pages(&self) -> bool {
+        false
+    }
+
+    /// Stops charging the statement for the last result of [`query_schema`](Self::query_schema).
+    fn release_last_replies(&self) {}
+
+    /// Returns an empty charge to the statement.
+    fn charge(&self) -> Reservation<QueryAccount> {
+        Reservation::default()
+    }
 
     /// Starts a scan and returns one stream per core that owns shards in `request.time`. The source sets
     /// `request.shards`. Dropping a stream cancels its scan.

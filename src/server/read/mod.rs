@@ -32,6 +32,7 @@ mod missed_deletes;
 mod names;
 mod node_pruning;
 mod own_writes;
+mod pages;
 pub(crate) mod remote;
 mod remote_reads;
 mod remote_service;
@@ -55,7 +56,7 @@ use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind, 
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_memory::{QueryAccount, Urgency};
+use tidemark_memory::{QueryAccount, Reservation, Urgency};
 use tidemark_meta::{ClusterMeta, Feature, GroupIndex, RetentionPolicyInfo, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::error::{QueryError, Result};
@@ -442,9 +443,25 @@ impl DataSource for FanOut {
                 true => self.query_local_schema(shards.local, request).await,
                 false => Box::pin(self.query_cluster_schema(shards, request, selector)).await,
             };
-        let replies = self.read_from_replicas(policy, request.time, read).await?;
+        let attempt = || self.read_from_replicas(policy, request.time, &read);
+        let replies = match request.kind {
+            SchemaQueryKind::Page(_) => Box::pin(pages::with_retries(&self.cores, attempt)).await?,
+            _ => attempt().await?,
+        };
         self.replies.add(&replies)?;
         Ok(replies)
+    }
+
+    fn supports_listing_pages(&self) -> bool {
+        self.cores.view().current().supports(Feature::ListingPages)
+    }
+
+    fn release_last_replies(&self) {
+        self.replies.release_last();
+    }
+
+    fn charge(&self) -> Reservation<QueryAccount> {
+        self.cores.charge()
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ReplicaStream>> {

@@ -17,6 +17,8 @@ const COPIES: u64 = 2;
 pub(super) struct ReplyMemory {
     charge: RefCell<Reservation<QueryAccount>>,
     bytes: Cell<u64>,
+    /// The value of `bytes` before the last replies.
+    previous_bytes: Cell<u64>,
     /// Whether the statement collects all replies, as SHOW does. Others keep only the schema of their plan.
     pub keeps_all: bool,
 }
@@ -37,6 +39,7 @@ impl ReplyMemory {
         let (kept, added) = (self.bytes.get(), COPIES * replies.iter().map(reply_bytes).sum::<u64>());
         let mut charge = self.charge.borrow_mut();
         charge.cover(kept + added)?;
+        self.previous_bytes.set(kept);
         self.bytes.set(match replies.first() {
             _ if self.keeps_all => kept + added,
             Some(SchemaQueryReply::Schema(_)) => kept.max(added),
@@ -44,14 +47,20 @@ impl ReplyMemory {
         });
         Ok(charge.cover(self.bytes.get())?)
     }
+
+    pub(super) fn release_last(&self) {
+        self.bytes.set(self.previous_bytes.get());
+        // Lowering a charge cannot fail.
+        let _ = self.charge.borrow_mut().cover(self.bytes.get());
+    }
 }
 
 pub(super) fn reply_bytes(reply: &SchemaQueryReply) -> u64 {
     let name = |name: &Vec<u8>| (NAME_BYTES + name.len()) as u64;
     match reply {
-        SchemaQueryReply::Measurements(names) | SchemaQueryReply::Series(names) | SchemaQueryReply::Page(PageReply { items: names, .. }) => {
-            names.iter().map(name).sum()
-        }
+        SchemaQueryReply::Measurements(names)
+        | SchemaQueryReply::Series(names)
+        | SchemaQueryReply::Page(PageReply { items: names, .. }) => names.iter().map(name).sum(),
         SchemaQueryReply::Schema(schemas) => {
             // Measuring each name would cost every query a pass over the fields.
             let names: usize = schemas.iter().map(|it| 2 + it.fields.len() + it.tag_keys.len()).sum();

@@ -545,7 +545,11 @@ impl Executor {
                     budget_bytes: inner.limits.budget_bytes,
                     yield_budget: Default::default(),
                 };
-                super::execute(statement, &context, source, &inner.environment, sink).await
+                let result = super::execute(statement, &context, source, &inner.environment, sink).await;
+                match lists_schema(statement.original()) {
+                    true => result.map_err(tidemark_query::show::with_listing_advice),
+                    false => result,
+                }
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod advice;
 mod cancellation;
+mod cardinality;
 mod hostile;
 mod into;
 mod limits;

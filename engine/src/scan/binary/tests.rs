@@ -264,12 +264,15 @@ fn assert_consistent(chunk: &ScanChunk) {
 
 #[test]
 fn schema_queries_and_replies_round_trip() {
+    let page = |kind| SchemaQueryKind::Page(PageRequest { kind, from: b"cpu".to_vec(), bytes_max: 9 });
     for kind in [
         SchemaQueryKind::Measurements,
         SchemaQueryKind::Schema,
         SchemaQueryKind::Series,
         SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
         SchemaQueryKind::Cost,
+        page(ItemKind::Series(ItemOrder::Tags)),
+        page(ItemKind::TagValues { keys: vec![b"host".to_vec()], merges_keys: true }),
         SchemaQueryKind::TopSeries { order: SeriesOrder::Tags, rows: None },
         SchemaQueryKind::TopSeries {
             order: SeriesOrder::TagSets(vec![b"host".to_vec()]),
@@ -296,6 +299,7 @@ fn schema_queries_and_replies_round_trip() {
         SchemaQueryReply::Schema(vec![schema]),
         SchemaQueryReply::Series(vec![b"cpu,host=a".to_vec()]),
         SchemaQueryReply::TagValues(vec![(b"cpu".to_vec(), b"host".to_vec(), b"a".to_vec())]),
+        SchemaQueryReply::Page(PageReply { items: vec![b"cpu".to_vec()], next: Some(b"disk".to_vec()) }),
         SchemaQueryReply::Cost(ScanCost { shards: 1, series: 2, block_bytes: 3, ..ScanCost::default() }),
     ] {
         assert_round_trip(&reply);

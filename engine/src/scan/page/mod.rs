@@ -1,8 +1,8 @@
 //! Pages of a listing that is too large to hold in memory.
 //!
 //! A listing is a sorted set of byte strings, its *items*. A *page* is all its items from a given one up to
-//! another, at which the next page starts. Cores keep nothing between pages, so any replica can serve the next
-//! one. `schema_query/page/` reads a page from shards.
+//! another, at which the next page starts. Cores keep nothing between pages, so any replica can serve the
+//! next one. `schema_query/page/` reads a page from shards.
 
 mod order;
 pub mod tuple;

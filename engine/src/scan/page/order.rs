@@ -40,7 +40,9 @@ impl ItemOrder {
     pub(crate) fn skip_to_start(self, key: &[u8], start: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Bytes => Some(start.to_vec()),
-            Self::Tags => skip(key, start, |byte, bound| bound.is_none_or(|bound| byte >= lowest_rank(bound))),
+            Self::Tags => {
+                skip(key, start, |byte, bound| bound.is_none_or(|bound| byte >= lowest_rank(bound)))
+            }
         }
     }
 
@@ -138,7 +140,8 @@ mod tests {
             for (at, key) in keys.iter().enumerate() {
                 assert_eq!(order.compare(key, bound), sides[at]);
                 let is_less = sides[at].is_lt();
-                let next = if is_less { order.skip_to_start(key, bound) } else { order.skip_past_end(key, bound) };
+                let next =
+                    if is_less { order.skip_to_start(key, bound) } else { order.skip_past_end(key, bound) };
                 let end = next.map_or(keys.len(), |next| keys.partition_point(|key| *key < next));
                 let is_safe = end > at && sides[at..end].iter().all(|side| side.is_lt() == is_less);
                 assert!(is_safe, "key {}, bound {}", key.escape_ascii(), bound.escape_ascii());

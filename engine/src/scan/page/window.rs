@@ -15,8 +15,8 @@ const ROUNDING_BYTES: usize = 8;
 /// Approximate cost in nanoseconds of moving an item to a reply.
 const MOVE_NS: u64 = 50;
 
-/// A range of a listing, with a value for each item. The end only moves down, so an item within the final range
-/// has had all its updates. The end stays above the start.
+/// A range of a listing, with a value for each item. The end only moves down, so an item within the final
+/// range has had all its updates. The end stays above the start.
 pub struct ItemWindow<V = ()> {
     order: ItemOrder,
     start: Vec<u8>,

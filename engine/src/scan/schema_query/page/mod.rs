@@ -42,7 +42,8 @@ pub(super) async fn read_page<D: Disk>(
 ) -> Result<PageReply> {
     // The coordinator may have more memory than this node.
     let bytes_max = request.bytes_max.min(query.budget.free() / 2);
-    let window = ItemWindow::new(request.kind.order(), request.from.clone(), bytes_max, query.budget.charge());
+    let window =
+        ItemWindow::new(request.kind.order(), request.from.clone(), bytes_max, query.budget.charge());
     let mut reader = PageReader { query, request, window, rejected: 0 };
     for file in query.list_files(shards).await? {
         reader.add_file(&file).await?;
@@ -62,7 +63,8 @@ impl PageReader<'_> {
         let shard = [ShardSources::from_files(vec![opened])];
         self.rejected = 0;
         while let Some(name) = self.next_measurement(&mut names).await {
-            let sources = Sources::open_for_scan(&shard, name, TimeRange::ALL, Vec::new(), query.budget).await?;
+            let sources =
+                Sources::open_for_scan(&shard, name, TimeRange::ALL, Vec::new(), query.budget).await?;
             match &self.request.kind {
                 ItemKind::Series(_) => self.add_file_series(&sources, name).await?,
                 ItemKind::TagValues { keys, .. } => self.add_file_values(&sources, file.digest, keys).await?,
@@ -74,7 +76,8 @@ impl PageReader<'_> {
     async fn add_cache(&mut self, cache: &CacheView) -> Result<()> {
         let query = self.query;
         let stored = if query.named.is_none() { cache.measurements() } else { Vec::new() };
-        let mut names = query.named.iter().flatten().map(|name| &**name).chain(stored.iter().map(Vec::as_slice));
+        let mut names =
+            query.named.iter().flatten().map(|name| &**name).chain(stored.iter().map(Vec::as_slice));
         let sorted = cache.sorted_series(query.yield_budget).await;
         self.rejected = 0;
         while let Some(name) = self.next_measurement(&mut names).await {
@@ -127,8 +130,8 @@ impl PageReader<'_> {
         self.query.filter.is_none() || self.query.matcher.matches_key(key)
     }
 
-    /// Adds or rejects an item within the page. Many rejections end the page, because a source with few matches
-    /// would otherwise be read to its end for every page.
+    /// Adds or rejects an item within the page. Many rejections end the page, because a source with few
+    /// matches would otherwise be read to its end for every page.
     fn offer(&mut self, item: &[u8], is_listed: bool) -> Result<()> {
         if is_listed {
             return self.window.add(item);

@@ -33,7 +33,11 @@ impl PageReader<'_> {
     }
 
     /// Adds the series at `positions`, which are in key order.
-    pub(super) async fn add_cached_series(&mut self, cache: &CacheView, mut positions: &[SeriesIndex]) -> Result<()> {
+    pub(super) async fn add_cached_series(
+        &mut self,
+        cache: &CacheView,
+        mut positions: &[SeriesIndex],
+    ) -> Result<()> {
         let cost = self.query.matcher.cost();
         while let Some((&position, rest)) = positions.split_first() {
             positions = rest;

@@ -1,8 +1,8 @@
 //! Adds the tag values of a file or a cache to a page.
 //!
-//! A file's tag pages have the values in order. With a filter or tombstones, a value is listed if its postings
-//! meet the file's *selection*: the series that match and have rows. Finding those takes a pass over the
-//! measurement, so the selection is kept in the block cache for the following pages.
+//! A file's tag pages have the values in order. With a filter or tombstones, a value is listed if its
+//! postings meet the file's *selection*: the series that match and have rows. Finding those takes a pass over
+//! the measurement, so the selection is kept in the block cache for the following pages.
 //!
 //! ```text
 //! selection   empty if it has no series; else u32 first position, then one bit per position from there
@@ -108,7 +108,11 @@ impl PageReader<'_> {
     }
 
     /// Visits all series at `positions`. That is a fixed multiple of a page, since both grow with the memory.
-    pub(super) async fn add_cached_values(&mut self, cache: &CacheView, positions: &[SeriesIndex]) -> Result<()> {
+    pub(super) async fn add_cached_values(
+        &mut self,
+        cache: &CacheView,
+        positions: &[SeriesIndex],
+    ) -> Result<()> {
         let cost = self.query.matcher.cost();
         for (at, &position) in positions.iter().enumerate() {
             cost.charge(self.query.yield_budget, ITEM_NS).await;
