@@ -72,6 +72,11 @@ impl<S: Stream> HyperIo<S> {
         self.awaits_head && self.is_flushed
     }
 
+    /// Returns whether hyper is between requests, and the stream holds no part of the next one.
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_between_requests() && !self.stream.has_partial_input()
+    }
+
     /// Returns whether a long head was refused, and a response to it would not interrupt another.
     pub(super) fn owes_refusal(&self) -> bool {
         self.is_head_refused && self.is_flushed

@@ -305,7 +305,7 @@ where
         if connection.state.get() == ConnectionState::ShuttingDown
             && !is_shutting_down
             && (connection.requests_active.get() > 0
-                || (!connection.has_head_text.get() && io.borrow().is_between_requests()))
+                || (!connection.has_head_text.get() && io.borrow().is_silent()))
         {
             if connection.requests_active.get() == 0 && connection.head_since_ms.take().is_some() {
                 // hyper would wait for the request after these blank lines, so start a new instance.

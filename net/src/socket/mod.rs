@@ -20,6 +20,7 @@ pub mod reactor;
 pub mod sim;
 pub mod system;
 pub mod tls;
+mod tls_records;
 pub mod udp;
 
 /// Enough for the TLS record of a health check, and little beside the memory of an idle TLS connection.
@@ -39,6 +40,11 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// input. Does not promise a wakeup otherwise. An error is lost, and the stream then seems to end.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
         read_byte(self, cx)
+    }
+
+    /// Returns whether input has arrived that cannot be decoded until more follows.
+    fn has_partial_input(&self) -> bool {
+        false
     }
 
     /// Waits for input, its end or an error, without needing a buffer. The next read may still have to wait.
@@ -94,6 +100,10 @@ impl Stream for BoxStream {
 
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> Option<u8> {
         (**self).read_ahead(cx)
+    }
+
+    fn has_partial_input(&self) -> bool {
+        (**self).has_partial_input()
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite};
 
+use super::tls_records::RecordPosition;
 use super::{BoxStream, Peer, READ_AHEAD_BYTES_MAX, Stream, fill_by_copying};
 
 /// Replays the peeked bytes, then reads from the underlying stream.
@@ -16,11 +17,13 @@ pub struct PeekedStream {
     stream: BoxStream,
     /// While reads are limited, how many more bytes they take from `stream` before one yields.
     allowance: Option<usize>,
+    /// Set if the input consists of TLS records.
+    records: Option<RecordPosition>,
 }
 
 impl PeekedStream {
     pub fn new(prefix: Vec<u8>, stream: BoxStream) -> Self {
-        Self { prefix, offset: 0, stream, allowance: None }
+        Self { prefix, offset: 0, stream, allowance: None, records: None }
     }
 
     /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
@@ -37,6 +40,12 @@ impl PeekedStream {
         self.allowance = is_limited.then_some(READ_AHEAD_BYTES_MAX);
     }
 
+    /// Makes an incomplete TLS record count as [partial input](Stream::has_partial_input). Call it before the
+    /// first read.
+    pub(super) fn follow_tls_records(&mut self) {
+        self.records.insert(RecordPosition::default()).advance(&self.prefix);
+    }
+
     /// Returns the peeked bytes that have not been read yet.
     pub(crate) fn peeked(&self) -> &[u8] {
         &self.prefix[self.offset..]
@@ -50,9 +59,13 @@ impl Stream for PeekedStream {
 
     fn poll_fill(&mut self, cx: &mut Context<'_>, memory: &mut [MaybeUninit<u8>]) -> Poll<io::Result<usize>> {
         match self.peeked() {
-            [] => self.stream.poll_fill(cx, memory),
+            [] if self.records.is_none() => self.stream.poll_fill(cx, memory),
             _ => fill_by_copying(self, cx, memory),
         }
+    }
+
+    fn has_partial_input(&self) -> bool {
+        self.records.as_ref().is_some_and(RecordPosition::is_inside_record) || self.stream.has_partial_input()
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -86,6 +99,9 @@ impl AsyncRead for PeekedStream {
             };
             let count = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer[..length]))?;
             self.allowance = self.allowance.map(|allowance| allowance - count);
+            if let Some(records) = &mut self.records {
+                records.advance(&buffer[..count]);
+            }
             return Poll::Ready(Ok(count));
         }
         let count = rest.len().min(buffer.len());

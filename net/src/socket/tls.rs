@@ -39,6 +39,7 @@ impl Tls {
             while stream.read(&mut [0; PEEK_BYTES]).await? > 0 {}
             return Err(io::Error::new(io::ErrorKind::InvalidData, "client sent plain HTTP to a TLS port"));
         }
+        stream.follow_tls_records();
         // The handshake would otherwise also decrypt the first record, for which there may be no memory.
         stream.limit_reads(true);
         let mut stream = TlsAcceptor::from(config).accept(stream).await?;
@@ -69,6 +70,10 @@ impl Stream for Tls {
         let byte = read_byte(self, cx);
         self.0.get_mut().0.limit_reads(false);
         byte
+    }
+
+    fn has_partial_input(&self) -> bool {
+        self.0.get_ref().0.has_partial_input()
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {

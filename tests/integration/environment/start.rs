@@ -5,13 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-
 use crate::support::receiver::LOCALHOST_PEM;
+use crate::support::tls::tls_client;
 use crate::support::{Node, free_port, wait_until};
 
 /// A second certificate for 127.0.0.1.
@@ -164,15 +161,7 @@ fn sighup_reopens_access_log_and_reloads_certificate() {
 
 /// Returns whether a TLS handshake succeeds for a client that trusts only `certificate`.
 fn serves_certificate(port: u16, certificate: &str) -> bool {
-    let mut trusted = rustls::RootCertStore::empty();
-    trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config =
-        builder.expect("unsupported TLS versions").with_root_certificates(trusted).with_no_client_auth();
-    let name = "127.0.0.1".try_into().expect("invalid server name");
-    let mut client =
-        rustls::ClientConnection::new(Arc::new(config), name).expect("failed to create a TLS client");
+    let mut client = tls_client(certificate);
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
     while client.is_handshaking() {
         if client.complete_io(&mut stream).is_err() {

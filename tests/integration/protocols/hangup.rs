@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::SockRef;
 
 use crate::support::receiver::LOCALHOST_PEM;
+use crate::support::tls::tls_client;
 use crate::support::{Client, Node, WAIT_TIMEOUT, encode, free_port, wait_until};
 
 /// A query that runs for minutes on the points that [`node_with_points`] writes.
@@ -282,20 +282,13 @@ fn writes_over_tls_survive_a_hangup() {
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
          tls-enabled = true\ncertificate = {path:?}"
     ));
-    let mut roots = rustls::RootCertStore::empty();
-    let certificate = rustls::pki_types::pem::PemObject::from_pem_slice(LOCALHOST_PEM.as_bytes());
-    roots.add(certificate.unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = Arc::new(builder.unwrap().with_root_certificates(roots).with_no_client_auth());
     for disconnect in [Disconnect::HalfClose, Disconnect::Close] {
         let put = |time| {
             post("/api/put", "", &format!(r#"{{"metric":"{disconnect:?}","timestamp":{time},"value":1}}"#))
         };
-        let session = rustls::ClientConnection::new(Arc::clone(&config), "127.0.0.1".try_into().unwrap());
         let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_nodelay(true).unwrap();
-        let mut stream = rustls::StreamOwned::new(session.unwrap(), socket);
+        let mut stream = rustls::StreamOwned::new(tls_client(LOCALHOST_PEM), socket);
         stream.write_all((1..=5).map(put).collect::<String>().as_bytes()).unwrap();
         stream.flush().unwrap();
         if matches!(disconnect, Disconnect::HalfClose) {

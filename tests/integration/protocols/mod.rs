@@ -6,6 +6,7 @@ mod console;
 mod hangup;
 mod inputs;
 mod large_requests;
+mod late_requests;
 mod malformed;
 mod newer_apis;
 mod prometheus;

@@ -12,6 +12,7 @@ pub mod receiver;
 pub mod repository;
 pub mod seccomp;
 pub mod terminal;
+pub mod tls;
 pub mod volume;
 
 use std::time::{Duration, Instant};
