@@ -187,6 +187,11 @@ impl Cores {
         &self.0.gauges.connections
     }
 
+    /// Returns each core's number of open HTTP listeners.
+    pub(crate) fn listeners(&self) -> &SharedAtomics {
+        &self.0.gauges.listeners
+    }
+
     /// Returns each core's most recent count of idle connections.
     pub(crate) fn idle_connections(&self) -> &SharedAtomics {
         &self.0.gauges.idle_connections

@@ -17,6 +17,7 @@ const REVOCATION_SLOTS: usize = 64;
 /// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]
 pub(super) struct SharedGauges {
+    pub listeners: SharedAtomics,
     pub connections: SharedAtomics,
     pub idle_connections: SharedAtomics,
     /// Schema change counters.
@@ -60,6 +61,7 @@ impl MeshEndpoint {
         // core.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
+            listeners: SharedAtomics::new(cores),
             connections: SharedAtomics::new(cores),
             idle_connections: SharedAtomics::new(cores),
             schema_changes: SharedAtomics::new(cores),

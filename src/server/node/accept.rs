@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::{or, yield_now};
+use futures_lite::future::or;
 use tidemark_memory::Reservation;
 use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::http1::Connections;
@@ -51,24 +51,12 @@ pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a stopped listener may wait for room for the connections in its queue. Further clients can
 /// connect meanwhile, although they should turn to another node.
-const LATE_ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
+const LATE_ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A core's HTTP listeners.
+/// A core's HTTP listeners. Once this is dropped, each accepts the connections that wait in the kernel, and
+/// closes.
 pub(crate) struct Listeners {
-    stop: Option<flume::Sender<()>>,
-    /// Each open listener has a clone.
-    open: Rc<()>,
-}
-
-impl Listeners {
-    /// Makes each listener close once it has accepted the connections that wait in the kernel.
-    pub(crate) fn stop(&mut self) {
-        self.stop = None;
-    }
-
-    pub(crate) fn are_closed(&self) -> bool {
-        Rc::strong_count(&self.open) == 1
-    }
+    _stop: flume::Sender<()>,
 }
 
 /// Starts accepting HTTP connections. `handed_over` receives connections that other cores accepted and
@@ -82,7 +70,6 @@ pub(crate) fn start_listening(
     certificates: &ActiveCertificates,
 ) -> Result<Listeners, PlainError> {
     let (stop, stopped) = flume::bounded::<()>(0);
-    let open = Rc::new(());
     let runtime = services.cores.runtime().clone();
     let acceptor = Acceptor {
         cores: services.cores.clone(),
@@ -98,16 +85,18 @@ pub(crate) fn start_listening(
     for (listener, grace) in [(tcp, tcp_grace), (unix, LATE_ACCEPT_TIMEOUT)] {
         let Some(listener) = listener else { continue };
         let listener = listener.context("failed to listen for HTTP connections")?;
-        let (acceptor, stopped, open) = (acceptor.clone(), stopped.clone(), Rc::clone(&open));
+        let (acceptor, stopped, cores) = (acceptor.clone(), stopped.clone(), services.cores.clone());
+        cores.listeners().add(cores.this(), 1);
         runtime.spawn(Priority::Ingest, async move {
             let overdue = async {
                 let _ = stopped.recv_async().await;
-                acceptor.cores.runtime().sleep(grace).await;
+                if !grace.is_zero() {
+                    cores.runtime().sleep(grace).await;
+                    tracing::warn!("timed out accepting the connections that wait; resetting them");
+                }
             };
             or(overdue, acceptor.accept(listener, &stopped)).await;
-            // The last connections count as open once their tasks have run.
-            yield_now().await;
-            drop(open);
+            cores.listeners().add(cores.this(), -1);
         });
     }
     runtime.spawn(Priority::Ingest, async move {
@@ -131,7 +120,7 @@ pub(crate) fn start_listening(
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });
-    Ok(Listeners { stop: Some(stop), open })
+    Ok(Listeners { _stop: stop })
 }
 
 /// Accepts and serves the HTTP connections of one core.
@@ -167,8 +156,7 @@ impl Acceptor {
                 continue;
             }
             make_room(&self.connections, Usage::HttpSocket, cores.runtime()).await;
-            // Another core may already have finished its shutdown.
-            let target = if stopped.is_disconnected() { cores.this() } else { least_loaded(cores) };
+            let target = least_loaded(cores);
             cores.connections().add(target, 1);
             if target == cores.this() {
                 self.serve(accepted);

@@ -60,20 +60,25 @@ const _: () = assert!(
 /// Takes no new work, and waits for this core's requests, inputs, scans and subscriptions.
 pub(super) async fn drain(
     services: &Services,
-    mut listeners: Listeners,
+    listeners: Listeners,
     inputs: &Shutdown,
     subscriber: Option<&Subscriber>,
 ) {
     let Services { cores, executor, connections, .. } = services;
     let (runtime, remote_reads) = (cores.runtime(), executor.fan_out().remote_reads());
     let started_ns = runtime.monotonic_ns();
-    listeners.stop();
+    let time_left =
+        || DRAIN_TIMEOUT.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
+    drop(listeners);
     remote_reads.close();
     let requests = async {
         close_connections(runtime, connections).await;
-        let is_idle =
-            || listeners.are_closed() && connections.open_count() == 0 && remote_reads.running() == 0;
-        if !wait_until(runtime, DRAIN_TIMEOUT, is_idle).await {
+        // Any core's listener may assign a connection to this core, where it is open only after a handshake.
+        wait_until(runtime, time_left(), || cores.listeners().sum() == 0).await;
+        let has_none_assigned = || cores.connections().get(cores.this()) == 0;
+        wait_until(runtime, time_left().min(ROUND_TRIP_TIMEOUT), has_none_assigned).await;
+        let is_idle = || connections.open_count() == 0 && remote_reads.running() == 0;
+        if !wait_until(runtime, time_left(), is_idle).await {
             let (connections, scans) = (connections.open_count(), remote_reads.running());
             tracing::warn!(connections, scans, "timed out waiting for requests to finish; canceling them");
         }
@@ -86,8 +91,7 @@ pub(super) async fn drain(
         }
     };
     zip(requests, inputs).await;
-    let left = DRAIN_TIMEOUT.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
-    wait_until(runtime, left.min(SUBSCRIPTIONS_TIMEOUT), || {
+    wait_until(runtime, time_left().min(SUBSCRIPTIONS_TIMEOUT), || {
         !subscriber.is_some_and(Subscriber::is_delivering)
     })
     .await;
