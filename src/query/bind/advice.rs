@@ -177,7 +177,7 @@ impl Scope<'_> {
         let absent = (0..self.listed.len()).filter(|at| self.listed[*at].is_absent);
         for at in Vec::from_iter(absent.take(MESSAGES_MAX)) {
             let MeasurementName::Name(name) = self.listed[at].name else { continue };
-            if self.listed[at].look_elsewhere(catalog).await?.is_empty() {
+            if self.listed[at].look_elsewhere(catalog, &mut self.from_list).await?.is_empty() {
                 let time = time_range(self.select.start, self.select.end);
                 let known = catalog.measurements(&self.listed[at].policy, time).await?;
                 let suggestion = self.suggestion(name, known.iter().map(Vec::as_slice).collect()).await?;

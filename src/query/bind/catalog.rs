@@ -86,13 +86,33 @@ impl Catalog<'_> {
             }
             MeasurementName::BackReference => bail!("invalid measurement"),
         }
+        let mut merged = self.merged_schemas(policies, &request).await?;
+        merged.retain(|schema| pattern.as_ref().is_none_or(|it| it.is_match(&schema.measurement)));
+        Ok(merged)
+    }
+
+    /// Works like [`Self::schemas`] for several names.
+    pub(super) async fn named_schemas(
+        self,
+        policies: &[PolicyName],
+        names: Vec<Vec<u8>>,
+        time: TimeRange,
+    ) -> Result<Vec<MeasurementSchema>> {
+        let request = self.request(SchemaQueryKind::Schema, None, time);
+        self.merged_schemas(policies, &SchemaQuery { measurements: Some(names), ..request }).await
+    }
+
+    async fn merged_schemas(
+        self,
+        policies: &[PolicyName],
+        request: &SchemaQuery,
+    ) -> Result<Vec<MeasurementSchema>> {
         let mut merged = Vec::new();
         for policy in policies {
-            if let Some(SchemaQueryReply::Schema(schemas)) = self.query(policy, &request).await? {
+            if let Some(SchemaQueryReply::Schema(schemas)) = self.query(policy, request).await? {
                 merge_schemas(&mut merged, schemas);
             }
         }
-        merged.retain(|schema| pattern.as_ref().is_none_or(|it| it.is_match(&schema.measurement)));
         Ok(merged)
     }
 

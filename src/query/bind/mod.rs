@@ -2,7 +2,7 @@
 //!
 //! - [`select`] binds one query level after its subqueries, and returns a [`tree`] for the planner.
 //! - [`scope`] holds the sources of a level, with their schemas from the [`catalog`]. [`names`] has the rules
-//!   that decide what a name means there.
+//!   that decide what a name means there. [`from_list`] looks up many measurements at once.
 //! - [`expr`] binds expressions and checks their [`types`]. [`comparisons`] finds those that can never match.
 //! - [`wildcards`] and [`join`] prepare the select list, and [`results`] binds HAVING and ORDER BY.
 //! - [`scalars`] binds casts and functions of time, and [`series`] computed tags and SORDER BY.
@@ -15,6 +15,7 @@ pub(crate) mod catalog;
 mod comparisons;
 mod continuous;
 mod expr;
+mod from_list;
 mod join;
 mod names;
 mod results;

@@ -13,6 +13,7 @@ use tidemark_model::TimeRange;
 
 use super::catalog::Catalog;
 use super::comparisons::Mismatch;
+use super::from_list::FromList;
 use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
 use crate::compile::CompiledSelect;
@@ -49,6 +50,7 @@ pub(super) struct Scope<'a> {
     pub outer: Option<&'a Scope<'a>>,
     /// The measurements and regexes in FROM, as they are written.
     pub listed: Vec<Listed<'a>>,
+    pub from_list: FromList<'a>,
     pub sources: Vec<Source>,
     /// The condition of each source.
     pub conditions: Vec<Option<Rc<Typed>>>,
@@ -143,15 +145,20 @@ pub(super) fn contains(sorted: &[String], name: &str) -> bool {
     sorted.binary_search_by(|it| it.as_str().cmp(name)).is_ok()
 }
 
-fn find<'a>(sorted: &'a [MeasurementSchema], measurement: &[u8]) -> Option<&'a MeasurementSchema> {
+pub(super) fn find<'a>(sorted: &'a [MeasurementSchema], measurement: &[u8]) -> Option<&'a MeasurementSchema> {
     sorted.binary_search_by(|it| it.measurement.as_slice().cmp(measurement)).ok().map(|at| &sorted[at])
 }
 
 impl Listed<'_> {
-    pub(super) async fn look_elsewhere(&mut self, catalog: Catalog<'_>) -> Result<&[MeasurementSchema]> {
+    pub(super) async fn look_elsewhere(
+        &mut self,
+        catalog: Catalog<'_>,
+        from_list: &mut FromList<'_>,
+    ) -> Result<&[MeasurementSchema]> {
         if self.elsewhere.is_none() {
             let policies = catalog.source.all_policies(&self.policy.database)?;
-            self.elsewhere = Some(Box::pin(catalog.schemas(&policies, self.name, TimeRange::ALL)).await?);
+            self.elsewhere =
+                Some(Box::pin(from_list.schemas(catalog, &policies, self.name, TimeRange::ALL)).await?);
         }
         Ok(self.elsewhere.as_deref().unwrap_or_default())
     }
@@ -169,6 +176,7 @@ impl<'a> Scope<'a> {
             dimensions,
             computed_tags: Vec::new(),
             listed: Vec::new(),
+            from_list: FromList::new(select),
             sources: Vec::new(),
             conditions: Vec::new(),
             wildcard_tags: BTreeSet::new(),
@@ -190,10 +198,10 @@ impl<'a> Scope<'a> {
         let (policy, name) = (catalog.source.policy_of(measurement)?, &measurement.name);
         let (start, end) = self.read_range((select.start, select.end));
         let (mut time, mut in_range) = (time_range(start, end), None);
-        let mut schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
+        let mut schemas = self.from_list.schemas(catalog, slice::from_ref(&policy), name, time).await?;
         if select.reads_earlier_points {
             (time, in_range) = (time_range(MIN_TIME, end), Some(schemas));
-            schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
+            schemas = self.from_list.schemas(catalog, slice::from_ref(&policy), name, time).await?;
         }
         let groups = || catalog.source.groups(&policy, time).into_iter().map(|it| (it.start, it.end - 1));
         if select.zone.is_some() || select.is_combined || self.outer.is_some() {
@@ -211,7 +219,7 @@ impl<'a> Scope<'a> {
         }
         let mut listed = Listed { policy, name, is_absent, elsewhere: None };
         if expands_tags {
-            for schema in listed.look_elsewhere(catalog).await? {
+            for schema in listed.look_elsewhere(catalog, &mut self.from_list).await? {
                 self.consume(schema.tag_keys.len()).await?;
                 self.wildcard_tags
                     .extend(schema.tag_keys.iter().map(|key| String::from_utf8_lossy(key).into()));
@@ -265,7 +273,7 @@ impl<'a> Scope<'a> {
         let Some(catalog) = self.binder.catalog else { return Ok(Types::default()) };
         let mut count = 0;
         for listed in &mut self.listed {
-            count += listed.look_elsewhere(catalog).await?.len();
+            count += listed.look_elsewhere(catalog, &mut self.from_list).await?.len();
         }
         self.consume(count).await?;
         let schemas = self.listed.iter().flat_map(|listed| listed.elsewhere.iter().flatten());

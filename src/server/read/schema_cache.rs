@@ -23,6 +23,9 @@ const TAG_INDEX_BYTES_MAX: usize = 1 << 20;
 /// The size limit for a key that includes a series filter. It is small because there can be many such keys.
 const FILTERED_KEY_BYTES_MAX: usize = 1 << 10;
 
+/// The most measurements in one key. The reply for more would rarely be small enough to cache.
+const LISTED_NAMES_MAX: usize = 256;
+
 /// The estimated memory overhead per cached name.
 const NAME_OVERHEAD_BYTES: usize = 32;
 
@@ -39,6 +42,8 @@ pub(crate) struct SchemaCacheKey {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum LookupKind {
     Schema,
+    /// The schemas of several measurements, whose encoded list takes the place of the name.
+    Schemas,
     /// Series keys, with a limit per core.
     Series(u64),
     /// Series keys that match a filter, with the limit and the encoded filter.
@@ -78,7 +83,19 @@ impl SchemaCacheKey {
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
     ) -> Option<Self> {
-        let Some([measurement]) = request.measurements.as_deref() else { return None };
+        let names = request.measurements.as_ref()?;
+        if (2..=LISTED_NAMES_MAX).contains(&names.len())
+            && matches!(request, SchemaQuery { kind: SchemaQueryKind::Schema, series: None, limit: 0, .. })
+        {
+            let key = Self {
+                node,
+                measurement: encode(names),
+                shards: shards.collect(),
+                kind: LookupKind::Schemas,
+            };
+            return (key.measurement.len() <= REPLY_BYTES_MAX).then_some(key);
+        }
+        let [measurement] = names.as_slice() else { return None };
         let kind = match request.kind {
             _ if request.series.is_some() => return None,
             SchemaQueryKind::Schema => LookupKind::Schema,
