@@ -421,6 +421,10 @@ impl ActiveIndex {
         position
     }
 
+    pub(crate) fn has_layouts_of(&self, measurement: &[u8]) -> bool {
+        self.layouts_by_measurement.contains_key(measurement)
+    }
+
     /// Returns the sorted, distinct field names and types of the measurement's row layouts that `include`
     /// accepts.
     pub(crate) fn fields_of(

@@ -41,6 +41,7 @@ pub(crate) mod ordered;
 pub mod page;
 pub mod partial;
 pub(crate) mod passes;
+mod presence;
 pub(crate) mod projection;
 pub mod request;
 mod row_output;
@@ -77,6 +78,7 @@ use tag_columns::TagColumns;
 use tag_sets::TagSets;
 
 pub use partial::merge_partials;
+pub use presence::may_have_rows;
 pub use projection::{OutputRows, convert_numbers};
 pub use schema_query::query_schema;
 

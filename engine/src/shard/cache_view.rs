@@ -239,6 +239,11 @@ impl CacheView {
         chunks.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
     }
 
+    /// Returns whether the measurement has had rows in the cache.
+    pub(crate) fn lists_measurement(&self, measurement: &[u8]) -> bool {
+        self.index.borrow().has_layouts_of(measurement)
+    }
+
     /// Returns the sorted names and types of a measurement's fields that occur in cached rows.
     pub(crate) fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
         let (hot, sealed) = (self.hot.borrow(), self.sealed.as_ref().map(|cache| cache.borrow()));
