@@ -54,6 +54,8 @@ pub enum Feature {
     ListingPages,
     /// TSM files of format 3.
     ExtendedFiles,
+    /// The RPC that carries many scans or schema queries.
+    ReadBatches,
 }
 
 impl Feature {
@@ -81,7 +83,7 @@ impl Feature {
             | Self::Rewinds
             | Self::SnapshotPieces
             | Self::WrongClockReports => 5,
-            Self::CompressedBatches | Self::ListingPages | Self::ExtendedFiles => 6,
+            Self::CompressedBatches | Self::ListingPages | Self::ExtendedFiles | Self::ReadBatches => 6,
         }
     }
 }

@@ -7,6 +7,7 @@ use tidemark_influxql::duration::format_duration_go;
 
 use super::compile::walk::outermost_calls;
 use super::error::Result;
+use super::exec::read_ahead::ReadAhead;
 use super::exec::{PlanStream, RowStream};
 use super::plan::inputs::Input;
 use super::plan::{Plan, PlannedSource};
@@ -148,21 +149,21 @@ async fn scan_cost<D: DataSource>(source: &D, plan: &Plan, context: &StatementCo
     let (mut cost, mut shards) = (ScanCost::default(), 0);
     let mut plans = vec![plan];
     while let Some(plan) = plans.pop() {
-        for planned in &plan.sources {
-            match planned {
-                PlannedSource::Subquery(subquery) => plans.push(&subquery.plan),
-                PlannedSource::Measurement(scan) => {
-                    let time = time_range(plan.read_range.0, plan.read_range.1);
-                    let request =
-                        scan.request(SchemaQueryKind::Cost, time, context.query.limits().budget_bytes);
-                    for reply in source.query_schema(&scan.measurement.policy, &request).await? {
-                        if let SchemaQueryReply::Cost(core_cost) = reply {
-                            add_costs(&mut cost, &core_cost);
-                        }
-                    }
-                    shards += source.shard_count(&scan.measurement.policy, time);
+        plans.extend(plan.subqueries());
+        let (scans, time) = (Vec::from_iter(plan.scans()), time_range(plan.read_range.0, plan.read_range.1));
+        let mut ahead = ReadAhead::new(source, &context.query, scans.len());
+        for (index, scan) in scans.iter().enumerate() {
+            let replies = ahead.take(index, |at, source| {
+                let scan = scans[at];
+                let request = scan.request(SchemaQueryKind::Cost, time, context.query.limits().budget_bytes);
+                Box::pin(async move { source.query_schema(&scan.measurement.policy, &request).await })
+            });
+            for reply in replies.await? {
+                if let SchemaQueryReply::Cost(core_cost) = reply {
+                    add_costs(&mut cost, &core_cost);
                 }
             }
+            shards += source.shard_count(&scan.measurement.policy, time);
         }
     }
     Ok(ScanCost { shards, ..cost })

@@ -25,6 +25,7 @@ mod overwrites;
 mod owners;
 mod peers;
 mod problems;
+mod read_batches;
 mod read_your_writes;
 mod readiness;
 mod recovery;

@@ -21,19 +21,21 @@ use crate::node::{Node, Topology};
 use crate::stale_reads::warnings;
 
 /// A fake network that connects the nodes.
-struct Network {
-    runtime: Runtime,
-    nodes: RefCell<BTreeMap<NodeId, Rc<Node>>>,
+pub struct Network {
+    pub runtime: Runtime,
+    pub nodes: RefCell<BTreeMap<NodeId, Rc<Node>>>,
     down: RefCell<BTreeSet<NodeId>>,
     /// Number of response chunks to deliver before connections break, or `None` for no limit.
-    chunks_left: Cell<Option<u64>>,
+    pub chunks_left: Cell<Option<u64>>,
     /// Whether only one connection breaks when `chunks_left` is reached.
-    breaks_once: Cell<bool>,
+    pub breaks_once: Cell<bool>,
     /// Blocks the delivery of scan chunks while set.
-    scans_blocked: Cell<bool>,
+    pub scans_blocked: Cell<bool>,
     /// Number of requests currently being served.
-    in_flight: Cell<usize>,
+    pub in_flight: Cell<usize>,
     request_count: Cell<usize>,
+    /// The target and method of each request.
+    pub requests: RefCell<Vec<(NodeId, RpcMethod)>>,
 }
 
 /// One node's connection to the fake network.
@@ -142,6 +144,7 @@ impl Nodes for Link {
                 network.nodes.borrow().get(&node).cloned().expect("the target node is not in the cluster");
             let ((sender, chunks), (cancel, canceled)) = (flume::bounded(1), flume::bounded::<()>(0));
             network.request_count.set(network.request_count.get() + 1);
+            network.requests.borrow_mut().push((node, method));
             network.in_flight.set(network.in_flight.get() + 1);
             let core = network.request_count.get() % target.core_count();
             let shared = Rc::clone(&network);
@@ -161,7 +164,7 @@ impl Nodes for Link {
                 _cancel: cancel,
                 network,
                 timeout,
-                is_scan: method == RpcMethod::Scan,
+                is_scan: matches!(method, RpcMethod::Scan | RpcMethod::ReadBatch),
             }) as Box<dyn ResponseStream>)
         })
     }
@@ -181,10 +184,10 @@ fn sample_lines() -> String {
     body + "other,zone=z x=1 7\n"
 }
 
-struct Cluster {
-    network: Rc<Network>,
+pub struct Cluster {
+    pub network: Rc<Network>,
     /// A standalone node with all the data, which provides the expected results.
-    reference: Rc<Node>,
+    pub reference: Rc<Node>,
 }
 
 impl Cluster {
@@ -199,6 +202,7 @@ impl Cluster {
             scans_blocked: Cell::new(false),
             in_flight: Cell::new(0),
             request_count: Cell::new(0),
+            requests: RefCell::default(),
         });
         for local_id in (1..=NODES).map(NodeId) {
             let link = Rc::new(Link { network: Rc::clone(&network), local_id });
@@ -225,7 +229,7 @@ impl Cluster {
         Self { network, reference: Rc::new(reference) }
     }
 
-    async fn query(&self, node: u64, text: &str) -> Result<CollectingSink, String> {
+    pub async fn query(&self, node: u64, text: &str) -> Result<CollectingSink, String> {
         let node = Rc::clone(&self.network.nodes.borrow()[&NodeId(node)]);
         node.query(0, text).await
     }
@@ -259,7 +263,7 @@ async fn create_and_load_database(node: &Node, replicas: u32) {
 }
 
 /// Writes the rows that belong to the node's own shards and ignores the error for the rest.
-async fn write(node: &Node, body: &str) {
+pub async fn write(node: &Node, body: &str) {
     if let Err(error) = node.write(0, body).await {
         assert!(error.to_string().contains("is on other nodes"), "{error}");
     }
@@ -305,7 +309,7 @@ const QUERIES: [&str; 24] = [
     "SHOW FIELD KEY EXACT CARDINALITY",
 ];
 
-fn with_cluster<F: Future<Output = ()> + 'static>(
+pub fn with_cluster<F: Future<Output = ()> + 'static>(
     replicas: u32,
     test: impl FnOnce(Rc<Cluster>) -> F + 'static,
 ) {
@@ -344,7 +348,7 @@ fn unavailable_time_range_is_named_in_the_error() {
 }
 
 /// Writes to a new shard group, of which node 2 does not learn.
-async fn write_new_group_without_node_2(cluster: &Cluster) {
+pub async fn write_new_group_without_node_2(cluster: &Cluster) {
     let lines: String = (0..24).map(|host| format!("m,host=h{host} v=1 {}\n", 1_000 * HOUR)).collect();
     let nodes = [1, 3].map(|id| Rc::clone(&cluster.network.nodes.borrow()[&NodeId(id)]));
     for node in nodes.iter().chain([&cluster.reference]) {

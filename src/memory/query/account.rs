@@ -142,6 +142,15 @@ impl QueryAccount {
         self.0.as_ref().map_or(u64::MAX, |balance| balance.pool.scan_target())
     }
 
+    /// Returns how much more the query can use without holding up others: the rest of its grant, and what
+    /// leaves half of the pool free while no query waits.
+    pub fn spare(&self) -> u64 {
+        let Some(balance) = &self.0 else { return u64::MAX };
+        let pool = &balance.pool;
+        let free = if pool.has_waiters() { 0 } else { (pool.size() / 2).saturating_sub(pool.held()) };
+        free + balance.held.load(SeqCst).saturating_sub(self.used())
+    }
+
     /// Must succeed before the query has its first effect, after which it cannot start over. Sets aside room
     /// for the query to grow, and `buffer_bytes` more. Later calls do nothing.
     pub fn commit(&self, buffer_bytes: u64) -> Result<()> {

@@ -11,13 +11,14 @@ use std::rc::Rc;
 use super::by_series::{self, BySeriesSource};
 use super::input_batch::InputBatch;
 use super::pushed::{MergedPartials, Pushed, PushedSource};
-use super::read_mode::{ReadMode, SeriesOverlap, overlap_sample, series_overlap};
+use super::read_ahead::StepSource;
+use super::read_mode::{ReadMode, SeriesOverlap, highest_overlap, overlap_sample};
 use super::run_limit::RESCAN_VALUES_MIN;
 use super::selector_columns;
 use super::sources::SourceMerger;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
-use crate::plan::{Plan, PlannedSource};
+use crate::plan::Plan;
 use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 
@@ -204,8 +205,9 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         if self.by_series.is_none()
             && let Some(scan) = by_series::suitable_scan(plan, has_tie, &self.context)
         {
-            let keys = Box::pin(overlap_sample(self.storage, scan, plan, self.context.limits().budget_bytes))
-                .await?;
+            let storage = StepSource::direct(self.storage);
+            let keys =
+                Box::pin(overlap_sample(&storage, scan, plan, self.context.limits().budget_bytes)).await?;
             self.needs_tie_breaking =
                 Some(SeriesOverlap::from_sample(&keys, plan) == SeriesOverlap::SharedTagSet);
             let source =
@@ -300,16 +302,8 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Returns whether rows with equal timestamps must be merged in InfluxDB's order. False if no such rows
     /// can occur, or if a measurement has too many series to reproduce that order.
     async fn needs_influxdb_tie_breaking(&self) -> Result<bool> {
-        let budget_bytes = self.context.limits().budget_bytes;
-        let mut may_tie = false;
-        for planned in &self.plan.sources {
-            let PlannedSource::Measurement(scan) = planned else { continue };
-            match series_overlap(self.storage, scan, self.plan, budget_bytes).await? {
-                SeriesOverlap::Disjoint => {}
-                SeriesOverlap::SharedTagSet => may_tie = true,
-                SeriesOverlap::TooManySeries => return Ok(false),
-            }
-        }
-        Ok(may_tie)
+        let scans = Vec::from_iter(self.plan.scans());
+        Ok(highest_overlap(self.storage, &scans, self.plan, &self.context).await?
+            == SeriesOverlap::SharedTagSet)
     }
 }

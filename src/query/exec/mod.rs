@@ -15,6 +15,7 @@
 //! - `by_series` replaces them for a `percentile` or `mode` that depends on the order of all rows.
 //! - [`sources`] reads the sources of each stream. `subquery` reads those that are a [`PlanStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
+//! - [`read_ahead`] combines the reads of many measurements into one request.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
 //!   [`go_heap`].
 //! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
@@ -36,6 +37,7 @@ mod output_queue;
 mod plan_stream;
 mod project;
 mod pushed;
+pub(crate) mod read_ahead;
 mod read_mode;
 mod regroup;
 mod row_stream;

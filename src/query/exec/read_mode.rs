@@ -20,10 +20,12 @@ use std::collections::HashSet;
 use tidemark_engine::data::TagNames;
 use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, ScanColumn};
 
+use super::read_ahead::{ReadAhead, StepSource};
 use super::series_limit::series_keys;
 use super::tie_order::{TIED_SERIES_MAX, TieOrder};
 use crate::bind::scan_filter::binary;
 use crate::bind::types::Type;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
@@ -114,7 +116,7 @@ impl ReadMode {
     /// Returns the order for rows with equal timestamps, or `None` if it need not be reproduced.
     pub(crate) async fn tie_order<D: DataSource>(
         self,
-        storage: &D,
+        storage: &StepSource<'_, D>,
         scan: &MeasurementScan,
         plan: &Plan,
         budget_bytes: u64,
@@ -129,6 +131,8 @@ impl ReadMode {
             return Ok(None);
         }
         let time = time_range(plan.read_range.0, plan.read_range.1);
+        let shard_group_ranges = storage.group_ranges(&scan.measurement.policy, time);
+        storage.keep(size_of_val(shard_group_ranges.as_slice()) as u64);
         Ok(Some(TieOrder {
             tie_columns: plan.aux[..plan.selected_aux_count]
                 .iter()
@@ -136,7 +140,7 @@ impl ReadMode {
                 .map_while(|at| scan.positions[*at])
                 .collect(),
             tag_count: plan.aux.iter().take_while(|at| plan.inputs[**at].kind == Type::Tag).count(),
-            shard_group_ranges: storage.group_ranges(&scan.measurement.policy, time),
+            shard_group_ranges,
             descending: self.is_descending(plan),
             is_first_last: matches!(self, Self::FirstLast { .. }),
         }))
@@ -144,7 +148,7 @@ impl ReadMode {
 }
 
 /// Whether the series of a measurement fall into the same tag sets.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SeriesOverlap {
     /// Every tag set has at most one series.
     Disjoint,
@@ -168,7 +172,7 @@ impl SeriesOverlap {
 
 /// Determines whether several series share a tag set, and so may have rows with equal timestamps.
 pub(crate) async fn series_overlap<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     plan: &Plan,
     budget_bytes: u64,
@@ -176,9 +180,30 @@ pub(crate) async fn series_overlap<D: DataSource>(
     Ok(SeriesOverlap::from_sample(&overlap_sample(storage, scan, plan, budget_bytes).await?, plan))
 }
 
+/// Returns the highest [`SeriesOverlap`] of any of the measurements.
+pub(super) async fn highest_overlap<D: DataSource>(
+    storage: &D,
+    scans: &[&MeasurementScan],
+    plan: &Plan,
+    context: &QueryContext,
+) -> Result<SeriesOverlap> {
+    let (mut ahead, mut highest) = (ReadAhead::new(storage, context, scans.len()), SeriesOverlap::Disjoint);
+    let budget_bytes = context.limits().budget_bytes;
+    for index in 0..scans.len() {
+        let overlap = ahead.take(index, |at, source| {
+            Box::pin(async move { series_overlap(&source, scans[at], plan, budget_bytes).await })
+        });
+        highest = highest.max(overlap.await?);
+        if highest == SeriesOverlap::TooManySeries {
+            break;
+        }
+    }
+    Ok(highest)
+}
+
 /// Returns enough series keys to determine their overlap, or none if the query groups by all tags.
 pub(super) async fn overlap_sample<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     plan: &Plan,
     budget_bytes: u64,

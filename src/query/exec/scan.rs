@@ -1,13 +1,12 @@
 //! Translates the planned scan of a measurement into requests to the cores, and starts them.
 
-use std::rc::Rc;
-
 use tidemark_engine::scan::request::{ScanOutput, ScanRequest};
 
 use super::merge::MergedScan;
+use super::read_ahead::StepSource;
 use super::read_mode::ReadMode;
-use super::selector_columns;
-use super::series_limit::{self, TagSets};
+use super::selector_columns::select_parts;
+use super::series_limit::{self, TagSetSelection};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::{MeasurementScan, Plan};
@@ -18,7 +17,7 @@ use crate::window::time_range;
 pub(crate) async fn open_scan<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
-    storage: &D,
+    storage: &StepSource<'_, D>,
     context: &QueryContext,
     mode: ReadMode,
 ) -> Result<MergedScan<D::Stream>> {
@@ -37,9 +36,9 @@ pub(crate) async fn open_scan<D: DataSource>(
         return Ok(start_scan(scan, plan, storage, context, &request).await?.with_tie_order(tie_order));
     };
     series_limit::check_series_limit(storage, scan, plan, &limits).await?;
-    let requests =
-        selector_columns::split_request(storage, scan, plan, context, &request, (column, kind)).await?;
-    start_in_parts(scan, storage, requests, request.descending).await
+    let selector = (column, kind);
+    let parts = storage.boxed(select_parts(storage, scan, plan, context, &request, selector)).await?;
+    start_in_parts(scan, plan, storage, &request, parts).await
 }
 
 /// Returns the request for a scan over `range`, whose bounds are inclusive.
@@ -70,7 +69,7 @@ pub(crate) fn scan_request(
 pub(crate) async fn start_scan<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
-    storage: &D,
+    storage: &StepSource<'_, D>,
     context: &QueryContext,
     request: &ScanRequest,
 ) -> Result<MergedScan<D::Stream>> {
@@ -82,23 +81,22 @@ pub(crate) async fn start_scan<D: DataSource>(
         ));
     }
     let selection = series_limit::select_tag_sets(storage, scan, plan, context).await?;
-    let requests =
-        selection.into_iter().map(|selection| (selection.narrowed(request, plan), Some(selection.tag_sets)));
-    start_in_parts(scan, storage, requests.collect(), request.descending).await
+    start_in_parts(scan, plan, storage, request, Vec::from_iter(selection)).await
 }
 
-/// Each request covers part of the time range, and comes with the tag sets to keep from its result.
+/// Sends `request` once for each part of its time range.
 async fn start_in_parts<D: DataSource>(
     scan: &MeasurementScan,
-    storage: &D,
-    requests: Vec<(ScanRequest, Option<Rc<TagSets>>)>,
-    descending: bool,
+    plan: &Plan,
+    storage: &StepSource<'_, D>,
+    request: &ScanRequest,
+    parts: Vec<TagSetSelection>,
 ) -> Result<MergedScan<D::Stream>> {
     let mut streams = Vec::new();
-    for (request, tag_sets) in requests {
-        for stream in storage.scan(&scan.measurement.policy, &request).await? {
-            streams.push((stream, tag_sets.clone()));
+    for part in parts {
+        for stream in storage.scan(&scan.measurement.policy, &part.narrowed(request, plan)).await? {
+            streams.push((stream, part.tag_sets.clone()));
         }
     }
-    Ok(MergedScan::for_sub_ranges(streams, descending))
+    Ok(MergedScan::for_sub_ranges(streams, request.descending))
 }

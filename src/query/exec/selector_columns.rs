@@ -14,6 +14,7 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanR
 
 use super::merge::MergedScan;
 use super::pushed::MergedPartials;
+use super::read_ahead::StepSource;
 use super::read_mode::ReadMode;
 use super::series_limit::{TagSetSelection, TagSets};
 use crate::bind::types::Type;
@@ -59,17 +60,16 @@ pub(crate) fn read_mode(plan: &Plan) -> Option<ReadMode> {
     has_distinct_sources.then_some(ReadMode::Selected { column: *column, kind })
 }
 
-/// Splits `request`, which covers all rows, into requests that cover the selected points. Each comes with the
-/// tag sets to keep from its result, or `None` to keep all. `column` is the selector's input, and `kind` is
-/// its function.
-pub(crate) async fn split_request<D: DataSource>(
-    storage: &D,
+/// Returns the parts of `request` that cover the selected points. `column` is the selector's input, and
+/// `kind` is its function.
+pub(crate) async fn select_parts<D: DataSource>(
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     plan: &Plan,
     context: &QueryContext,
     request: &ScanRequest,
     (column, kind): (usize, PartialKind),
-) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
+) -> Result<Vec<TagSetSelection>> {
     let Some(position) = scan.positions[column] else { return Ok(Vec::new()) };
     let calls = [PartialCall { column: 0, kind }];
     let timestamps_request = ScanRequest {
@@ -89,6 +89,7 @@ pub(crate) async fn split_request<D: DataSource>(
         };
         (first, last, count) = (first.min(time), last.max(time), count + 1);
         if count <= TAG_SETS_MAX {
+            storage.keep_tag_set(&group.values);
             by_time.entry(time).or_default().insert(group.values);
         }
     }
@@ -96,15 +97,14 @@ pub(crate) async fn split_request<D: DataSource>(
     Ok(match count {
         0 => Vec::new(),
         count if count > TAG_SETS_MAX => {
-            vec![(ScanRequest { time: time_range(first, last), ..request.clone() }, None)]
+            vec![TagSetSelection { time: time_range(first, last), tag_sets: None }]
         }
         _ => {
-            let selection = coalesce_times(by_time).into_iter().map(|((first, last), tag_sets)| {
-                let selection =
-                    TagSetSelection { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
-                (selection.narrowed(request, plan), Some(selection.tag_sets))
-            });
-            selection.collect()
+            let part = |((first, last), tag_sets)| TagSetSelection {
+                time: time_range(first, last),
+                tag_sets: Some(Rc::new(tag_sets)),
+            };
+            coalesce_times(by_time).into_iter().map(part).collect()
         }
     })
 }

@@ -15,6 +15,7 @@ use tidemark_engine::scan::top_series::tag_set_sort_key;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_model::TimeRange;
 
+use super::read_ahead::StepSource;
 use crate::context::{Limits, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::plan::{MeasurementScan, Plan};
@@ -34,8 +35,8 @@ pub(crate) type TagSets = BTreeSet<Vec<Vec<u8>>>;
 /// The tag sets to read in a time range.
 pub(crate) struct TagSetSelection {
     pub time: TimeRange,
-    /// Each entry holds the values of the outermost query's GROUP BY tags.
-    pub tag_sets: Rc<TagSets>,
+    /// Each entry holds the values of the outermost query's GROUP BY tags. `None` selects all.
+    pub tag_sets: Option<Rc<TagSets>>,
 }
 
 impl TagSetSelection {
@@ -45,17 +46,16 @@ impl TagSetSelection {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
-        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || !plan.can_filter_tag_sets() {
+        let Some(tag_sets) = &self.tag_sets else { return narrowed };
+        if tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || !plan.can_filter_tag_sets() {
             return narrowed;
         }
         let equals = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {
             name: name.clone().into_bytes(),
             value: value.clone(),
         };
-        let sets = self
-            .tag_sets
-            .iter()
-            .map(|set| TagFilter::And(plan.dimensions.iter().zip(set).map(equals).collect()));
+        let sets =
+            tag_sets.iter().map(|set| TagFilter::And(plan.dimensions.iter().zip(set).map(equals).collect()));
         let any_tag_set = TagFilter::Or(sets.collect());
         narrowed.series = Some(match narrowed.series.take() {
             Some(filter) => TagFilter::And(vec![filter, any_tag_set]),
@@ -67,7 +67,7 @@ impl TagSetSelection {
 
 /// Applies SLIMIT and SOFFSET to the tag sets of all shard groups. Returns `None` if none remain.
 pub(crate) async fn select_tag_sets<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     plan: &Plan,
     context: &QueryContext,
@@ -89,15 +89,18 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
         context.consume_cpu_budget(TAG_SET_NS).await?;
     }
     for (position, values) in (0..).zip(sorted.into_values()) {
-        tag_sets.extend((plan.soffset..end).contains(&position).then_some(values));
+        if (plan.soffset..end).contains(&position) {
+            storage.keep_tag_set(&values);
+            tag_sets.insert(values);
+        }
         context.consume_cpu_budget(TAG_SET_NS).await?;
     }
-    Ok((!tag_sets.is_empty()).then(|| TagSetSelection { time, tag_sets: Rc::new(tag_sets) }))
+    Ok((!tag_sets.is_empty()).then(|| TagSetSelection { time, tag_sets: Some(Rc::new(tag_sets)) }))
 }
 
 /// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
 pub(crate) async fn series_keys<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     time: TimeRange,
     limit: u64,
@@ -107,7 +110,7 @@ pub(crate) async fn series_keys<D: DataSource>(
 }
 
 async fn fetch_series_keys<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     time: TimeRange,
     kind: SchemaQueryKind,
@@ -126,7 +129,7 @@ async fn fetch_series_keys<D: DataSource>(
 /// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
 /// series.
 pub(crate) async fn check_series_limit<D: DataSource>(
-    storage: &D,
+    storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
     plan: &Plan,
     limits: &Limits,

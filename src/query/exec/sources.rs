@@ -17,6 +17,7 @@ use super::contract::Contract;
 use super::go_heap;
 use super::input_batch::{INPUT_NS, InputBatch, run_cost_ns, series_id};
 use super::merge::{MergedChunk, MergedScan};
+use super::read_ahead::ReadAhead;
 use super::read_mode::ReadMode;
 use super::run_limit::RunLimit;
 use super::scan::open_scan;
@@ -35,9 +36,11 @@ const CLOSE_NS: u64 = 6_000;
 /// Merges all sources of one SELECT.
 pub(crate) struct SourceMerger<'a, D: DataSource> {
     plan: &'a Plan,
-    storage: &'a D,
     context: QueryContext,
+    /// The sources that have not ended, or all if they are interleaved.
     streams: VecDeque<SourceStream<'a, D>>,
+    /// Starts the scans. A subquery has none.
+    ahead: ReadAhead<'a, D, Option<MergedScan<D::Stream>>>,
     /// True if several sources may return the same series, which requires a row-by-row merge.
     interleaved: bool,
     /// A heap of the indexes of streams that have rows. `None` until the first read.
@@ -85,8 +88,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             _ => Ordering::Equal,
         });
         let contract = (mode.is_descending(plan) != plan.ascending).then(Contract::default);
+        let ahead = ReadAhead::new(storage, context, streams.len());
         let (context, streams) = (context.clone(), streams.into());
-        Self { plan, storage, context, streams, interleaved, heap: None, contract }
+        Self { plan, context, streams, ahead, interleaved, heap: None, contract }
     }
 
     /// Restricts the measurements to one tag set. Call it before the first read.
@@ -139,6 +143,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     /// Closes all sources, yielding between them. No rows follow.
     pub(crate) async fn close(&mut self) {
         self.heap = Some(Vec::new());
+        self.ahead.clear();
         while let Some(stream) = self.streams.pop_front() {
             if let SourceState::Subquery(mut reader) = stream.state {
                 reader.close(&self.context).await;
@@ -152,10 +157,10 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     /// Returns the next batch.
     pub(crate) async fn next(&mut self) -> Result<Option<InputBatch>> {
         let mut next = if self.interleaved { self.next_merged().await? } else { None };
-        while !self.interleaved
-            && let Some(stream) = self.streams.front_mut()
-        {
-            stream.load_head(self.plan, self.storage, &self.context).await?;
+        while !self.interleaved && !self.streams.is_empty() {
+            self.start(0).await?;
+            let stream = &mut self.streams[0];
+            stream.load_head(self.plan, &self.context).await?;
             next = stream.head.take();
             if next.is_some() {
                 break;
@@ -168,23 +173,45 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
         Ok(next)
     }
 
+    /// Starts the scan of a source, unless it is a subquery or has started.
+    async fn start(&mut self, at: usize) -> Result<()> {
+        let Self { plan, context, streams, ahead, .. } = self;
+        if streams[at].ended || !matches!(streams[at].state, SourceState::Scan { merged: None, .. }) {
+            return Ok(());
+        }
+        let (plan, removed) = (*plan, ahead.count() - streams.len());
+        let started = ahead.take(removed + at, |index, source| match &streams[index - removed].state {
+            SourceState::Scan { scan, mode, .. } => {
+                let (scan, mode, context) = (scan.clone(), *mode, context.clone());
+                Box::pin(async move { open_scan(&scan, plan, &source, &context, mode).await.map(Some) })
+            }
+            SourceState::Subquery(_) => Box::pin(async { Ok(None) }),
+        });
+        let started = started.await?;
+        if let SourceState::Scan { merged, .. } = &mut streams[at].state {
+            *merged = started;
+        }
+        Ok(())
+    }
+
+    /// Reads the first batch of every source, and returns the heap of those that have one.
+    async fn start_all(&mut self) -> Result<Vec<usize>> {
+        let mut heap = Vec::new();
+        for at in 0..self.streams.len() {
+            self.start(at).await?;
+            self.streams[at].load_head(self.plan, &self.context).await?;
+            heap.extend(self.streams[at].head.is_some().then_some(at));
+        }
+        go_heap::init(&mut heap, &|a, b| precedes(&self.streams[*a], &self.streams[*b], self.plan));
+        Ok(heap)
+    }
+
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
-        let Self { plan, storage, context, streams, heap, .. } = self;
-        let heap = match heap {
-            Some(heap) => heap,
-            None => {
-                let mut non_empty = Vec::new();
-                for (at, stream) in streams.iter_mut().enumerate() {
-                    stream.load_head(plan, *storage, context).await?;
-                    if stream.head.is_some() {
-                        non_empty.push(at);
-                    }
-                }
-                go_heap::init(&mut non_empty, &|a, b| precedes(&streams[*a], &streams[*b], plan));
-                heap.insert(non_empty)
-            }
-        };
+        if self.heap.is_none() {
+            self.heap = Some(self.start_all().await?);
+        }
+        let Self { plan, context, streams, heap: Some(heap), .. } = self else { return Ok(None) };
         let pop = |heap: &mut Vec<usize>, streams: &VecDeque<SourceStream<'a, D>>| {
             go_heap::pop(heap, &|a, b| precedes(&streams[*a], &streams[*b], plan))
         };
@@ -202,7 +229,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                     batch.retain_range(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
-                stream.load_head(plan, *storage, context).await?;
+                stream.load_head(plan, context).await?;
                 if stream.head.is_some() {
                     go_heap::push(heap, current, &|a, b| precedes(&streams[*a], &streams[*b], plan));
                 }
@@ -269,14 +296,12 @@ impl<D: DataSource> SourceStream<'_, D> {
         }
     }
 
-    /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
-    async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
+    /// Reads the next batch into `head`, unless it is already set or the source is exhausted. A scan
+    /// must have started.
+    async fn load_head(&mut self, plan: &Plan, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
                 SourceState::Scan { scan, mode, range, merged, reversed_chunks } => {
-                    if merged.is_none() {
-                        *merged = Some(Box::pin(open_scan(scan, plan, storage, context, *mode)).await?);
-                    }
                     let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
                         let mut fetched = Vec::new();

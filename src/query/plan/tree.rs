@@ -167,6 +167,13 @@ impl Plan {
         if self.is_select() { self.pushdown.is_some() } else { self.subqueries().all(Self::is_pushed_down) }
     }
 
+    pub(crate) fn scans(&self) -> impl Iterator<Item = &MeasurementScan> {
+        self.sources.iter().filter_map(|source| match source {
+            PlannedSource::Measurement(scan) => Some(&**scan),
+            PlannedSource::Subquery(_) => None,
+        })
+    }
+
     pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.sources.iter().filter_map(|source| match source {
             PlannedSource::Subquery(subquery) => Some(&subquery.plan),

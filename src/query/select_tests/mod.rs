@@ -2,6 +2,7 @@
 //! results were recorded from influxd 1.6.7.
 
 mod advice;
+mod batches;
 mod by_series;
 mod case_names;
 mod earlier_types;

@@ -13,6 +13,7 @@ use tidemark_model::{FieldType, TimeRange, series_key};
 
 use crate::error::{QueryError, Result};
 use crate::result::{Cell, CollectingSink};
+use crate::source::batch::BufferedScan;
 use crate::source::{ChunkStream, DataSource, PolicyName};
 
 /// A data source with one database, `db0`. Each series has its fields and one timestamp.
@@ -25,6 +26,10 @@ pub struct FakeSource {
 pub struct NoStream;
 
 impl ChunkStream for NoStream {
+    fn buffered(_: BufferedScan) -> Self {
+        Self
+    }
+
     async fn next(&mut self) -> EngineResult<Option<ScanChunk>> {
         Ok(None)
     }

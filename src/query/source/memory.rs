@@ -20,6 +20,7 @@ use tidemark_engine::scan::request::{
 use tidemark_engine::task::YieldBudget;
 use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
+use super::batch::{BatchReply, BufferedScan, Read, ReadResult, Reads};
 use super::{ChunkStream, DataSource, PolicyName};
 use crate::error::{QueryError, Result};
 
@@ -38,6 +39,9 @@ pub(crate) struct MemorySource {
     /// Makes the source act like a cluster with nodes of an older release.
     pub lacks_extended_scans: bool,
     pub lacks_exact_sums: bool,
+    pub lacks_batches: bool,
+    /// The most reads of a batch that the last core answers, if there is a limit.
+    pub batch_results_max: Option<usize>,
     /// The most tag sets in a chunk, if there is a limit.
     pub chunk_tag_sets_max: Option<usize>,
     /// If there are any, each series moves to the other core from one shard group to the next.
@@ -132,6 +136,10 @@ pub struct MemoryStream {
 }
 
 impl ChunkStream for MemoryStream {
+    fn buffered(scan: BufferedScan) -> Self {
+        Self { chunks: scan.chunks.collect(), chunks_left: Rc::default() }
+    }
+
     async fn next(&mut self) -> EngineResult<Option<ScanChunk>> {
         match self.chunks_left.get() {
             Some(0) => std::future::pending().await,
@@ -254,6 +262,34 @@ impl DataSource for MemorySource {
             streams.push(MemoryStream { chunks, chunks_left: left });
         }
         Ok(streams)
+    }
+
+    fn supports_batches(&self) -> bool {
+        !self.lacks_batches && self.chunks_left.get().is_none()
+    }
+
+    async fn read_batch(&self, policy: &PolicyName, reads: &Reads, _: u64) -> Result<Vec<BatchReply>> {
+        let mut replies = Vec::new();
+        for read in reads.iter() {
+            let results: Vec<ReadResult> = match &**read {
+                Read::Scan(request) => {
+                    let Ok(streams) = self.scan(policy, request).await else { break };
+                    let result =
+                        |it: MemoryStream| ReadResult::Scan { chunks: it.chunks.into(), peak_bytes: 0 };
+                    streams.into_iter().map(result).collect()
+                }
+                Read::Lookup(request) => {
+                    self.query_schema(policy, request).await?.into_iter().map(ReadResult::Lookup).collect()
+                }
+            };
+            replies.resize_with(results.len(), BatchReply::default);
+            replies.iter_mut().zip(results).for_each(|(reply, result)| reply.results.push(result));
+            YieldBudget::new().consume_at_least(0).await;
+        }
+        let mut last = replies.pop().unwrap_or_default();
+        last.results.truncate(self.batch_results_max.unwrap_or(usize::MAX));
+        replies.push(last);
+        Ok(replies)
     }
 }
 

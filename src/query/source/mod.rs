@@ -10,8 +10,10 @@ use tidemark_influxql::ast::Measurement;
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
 
+use self::batch::{BatchReply, BufferedScan, Reads};
 use super::error::{QueryError, Result};
 
+pub mod batch;
 #[cfg(test)]
 pub(crate) mod memory;
 pub mod merge_schema;
@@ -81,10 +83,24 @@ pub trait DataSource {
     /// Starts a scan and returns one stream per core that owns shards in `request.time`. The source sets
     /// `request.shards`. Dropping a stream cancels its scan.
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<Self::Stream>>;
+
+    /// Returns whether all nodes understand [`read_batch`](Self::read_batch).
+    fn supports_batches(&self) -> bool {
+        false
+    }
+
+    /// Runs a [`batch`] on the shards in the time range that covers all `reads`. Returns one reply per core.
+    /// Their results take at most `bytes_max` together.
+    async fn read_batch(&self, _: &PolicyName, _reads: &Reads, _bytes_max: u64) -> Result<Vec<BatchReply>> {
+        Ok(vec![BatchReply::default()])
+    }
 }
 
 /// The chunks of a scan on one core, in the order documented on [`ScanChunk`].
 pub trait ChunkStream {
+    /// Returns a stream of chunks that a batch has read.
+    fn buffered(scan: BufferedScan) -> Self;
+
     async fn next(&mut self) -> EngineResult<Option<ScanChunk>>;
 
     /// Returns the scan's peak memory use in bytes. The value is final once the scan has ended.

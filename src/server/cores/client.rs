@@ -11,8 +11,10 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
+use tidemark_query::source::batch::{BatchReply, Reads};
 use tidemark_runtime::{LocalFuture, PlainError, Priority};
 
+use super::request::ReadBatch;
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
     FileRequest, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, ReportRequest,
@@ -95,6 +97,19 @@ impl Cores {
 
     pub(crate) async fn query_schema(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
         payload!(self.call(core, CoreRequest::SchemaQuery(request, self.charge())).await?, Schema)
+    }
+
+    /// Returns the results of the first `reads`, as far as they fit in `bytes_max`.
+    pub(crate) async fn read_batch(
+        &self,
+        core: usize,
+        shards: Vec<ShardRef>,
+        reads: Reads,
+        bytes_max: u64,
+    ) -> Result<BatchReply> {
+        let (account, is_long) = (self.account(), self.runtime().is_long_query());
+        let batch = ReadBatch { shards, reads, bytes_max, account, is_long };
+        payload!(self.call(core, CoreRequest::ReadBatch(batch)).await?, Batch)
     }
 
     /// Returns a core's part of the replication status, or `None` while the core is still starting.

@@ -13,6 +13,7 @@ use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_model::TimeRange;
 use tidemark_query::Reject;
+use tidemark_query::source::batch::{BatchReply, Reads};
 use tidemark_runtime::{PlainError, Priority};
 
 use super::copies::CopyProgress;
@@ -68,6 +69,7 @@ pub enum CoreRequest {
         fields: Option<FieldSet>,
     },
     SchemaQuery(SchemaQuery, Reservation<QueryAccount>),
+    ReadBatch(ReadBatch),
     /// Returns the schema version if another node gets a lease on it. Core 0 only.
     GrantSchemaLease {
         holder: NodeId,
@@ -277,6 +279,17 @@ pub enum KillOutcome {
     Unknown,
 }
 
+/// One core's part of a [read batch](tidemark_query::source::batch).
+pub struct ReadBatch {
+    pub(super) shards: Vec<ShardRef>,
+    pub(super) reads: Reads,
+    /// The memory for the results.
+    pub(super) bytes_max: u64,
+    pub(super) account: QueryAccount,
+    /// Whether the query has run long enough to be scheduled at lower priority.
+    pub(super) is_long: bool,
+}
+
 /// The reply to a [`CoreRequest`].
 pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
@@ -284,6 +297,7 @@ pub enum CoreReply {
     Types(Result<GroupTypes, Error>),
     Done(Result<(), Error>),
     Schema(Result<SchemaQueryReply, Error>),
+    Batch(Result<BatchReply, Error>),
     SchemaLease(Option<u64>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
@@ -314,7 +328,9 @@ impl CoreRequest {
     pub(crate) fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
-            Self::SchemaQuery(..) | Self::ShardStats(_) | Self::ShardSizes => Priority::Query,
+            Self::SchemaQuery(..) | Self::ReadBatch(_) | Self::ShardStats(_) | Self::ShardSizes => {
+                Priority::Query
+            }
             Self::DropShards(_) | Self::UnremovedShards | Self::PurgeShards(_) | Self::File(_) => {
                 Priority::Background
             }
@@ -371,7 +387,7 @@ impl CoreRequest {
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
     pub(crate) fn is_cancellable_read(&self) -> bool {
-        matches!(self, Self::SchemaQuery(..) | Self::ShardStats(_))
+        matches!(self, Self::SchemaQuery(..) | Self::ReadBatch(_) | Self::ShardStats(_))
     }
 
     /// Returns the bytes that the request and its reply count against the receiver's mailbox limit. `None`

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_memory::{QueryAccount, Reservation};
+use tidemark_query::source::batch::BufferedScan;
 use tidemark_runtime::Runtime;
 
 use super::cancellation::{CancelledWork, cancel_channel};
@@ -62,6 +63,16 @@ pub(super) async fn send_batch(
 pub(crate) trait OnDemandScan {
     fn peak_bytes(&self) -> u64;
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>>;
+}
+
+impl OnDemandScan for BufferedScan {
+    fn peak_bytes(&self) -> u64 {
+        self.peak_bytes
+    }
+
+    fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
+        Box::pin(async { Ok(self.chunks.next()) })
+    }
 }
 
 /// The chunks of a scan on any core. Dropping the stream cancels the scan.

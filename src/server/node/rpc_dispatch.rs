@@ -154,6 +154,9 @@ impl RpcDispatcher {
             RpcMethod::Core => data()?.executor.serve_node_request(&body).await,
             RpcMethod::Delete => return Ok(data()?.executor.serve_delete(&body, responder).await?),
             RpcMethod::Scan => return Ok(data()?.executor.fan_out().serve_scan(&body, responder).await?),
+            RpcMethod::ReadBatch => {
+                return Ok(data()?.executor.fan_out().serve_batch(&body, responder).await?);
+            }
             RpcMethod::Schema => {
                 return Ok(data()?.executor.fan_out().serve_schema_query(&body, responder).await?);
             }
@@ -189,11 +192,12 @@ impl RpcDispatcher {
 /// Returns whether an RPC gets no response. A removed caller may only learn of its removal. A fenced node is
 /// not a usable replica, but it still reports its status and lets other nodes copy its files.
 fn is_refused(cores: &Cores, from: NodeId, method: RpcMethod) -> bool {
-    use RpcMethod::{CheckMembership, ImportFiles, Join, RegisterFields, Scan, Schema, Write};
+    use RpcMethod::{CheckMembership, ImportFiles, Join, ReadBatch, RegisterFields, Scan, Schema, Write};
     if cores.view().current().has_removed(from) {
         return !matches!(method, CheckMembership | Join);
     }
-    cores.fence_reason().is_some() && matches!(method, Write | RegisterFields | ImportFiles | Scan | Schema)
+    cores.fence_reason().is_some()
+        && matches!(method, Write | RegisterFields | ImportFiles | Scan | Schema | ReadBatch)
 }
 
 impl Service for Rc<RpcDispatcher> {

@@ -11,6 +11,7 @@ use tidemark_engine::data::NodeId;
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_query::source::ChunkStream;
+use tidemark_query::source::batch::BufferedScan;
 
 use crate::cores::ScanStream;
 
@@ -61,6 +62,10 @@ pub(crate) struct ReplicaStream {
 }
 
 impl ChunkStream for ReplicaStream {
+    fn buffered(scan: BufferedScan) -> Self {
+        Self { stream: ScanStream::on_demand(Box::new(scan)), local: None }
+    }
+
     async fn next(&mut self) -> Result<Option<ScanChunk>> {
         let next = self.stream.next().await;
         if let (Err(error), Some((node, failed))) = (&next, &self.local)

@@ -18,11 +18,13 @@
 //! [`FanOut`] is the query engine's [`DataSource`]. [`routing`] splits the shards into local and remote,
 //! [`replica_selection`] chooses among remote replicas, [`remote`] sends the requests defined in [`messages`]
 //! to their nodes, and `remote_service` serves them there. [`failover`] lets a statement start over on other
-//! replicas. [`tracker`] lists and limits the running queries.
+//! replicas. [`batch`] sends many reads at once. [`tracker`] lists and limits the running queries.
 //!
 //! This module must not know how queries are planned or their results encoded, and does not use the write
 //! path.
 
+mod batch;
+mod batch_messages;
 pub(crate) mod core_pruning;
 mod failover;
 mod freshness;
@@ -60,6 +62,7 @@ use tidemark_memory::{QueryAccount, Reservation, Urgency};
 use tidemark_meta::{ClusterMeta, Feature, GroupIndex, RetentionPolicyInfo, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::error::{QueryError, Result};
+use tidemark_query::source::batch::{BatchReply, Reads};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{DataSource, PolicyName};
 use tidemark_runtime::Priority;
@@ -74,7 +77,7 @@ use missed_deletes::MissedDeletes;
 use own_writes::OwnWrites;
 use remote::{Peers, RemoteShards, SchemaAssumptions};
 use remote_reads::RemoteReads;
-use replica_selection::{RemoteShard, ReplicaSelector};
+use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use reply_memory::ReplyMemory;
 use routing::ShardRouting;
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
@@ -478,5 +481,22 @@ impl DataSource for FanOut {
         let streams = self.read_from_replicas(policy, request.time, read).await?;
         let local = self.has_peers().then(|| (self.local_node(), self.failed_nodes.clone()));
         Ok(streams.into_iter().map(|stream| ReplicaStream { stream, local: local.clone() }).collect())
+    }
+
+    fn supports_batches(&self) -> bool {
+        self.cores.view().current().supports(Feature::ReadBatches)
+    }
+
+    async fn read_batch(
+        &self,
+        policy: &PolicyName,
+        reads: &Reads,
+        bytes_max: u64,
+    ) -> Result<Vec<BatchReply>> {
+        let Some(time) = covering_range(reads.iter().map(|read| read.time())) else { return Ok(Vec::new()) };
+        let read = async |shards, selector: &ReplicaSelector| {
+            self.read_cluster_batch(shards, reads, bytes_max, selector).await
+        };
+        Ok(self.read_from_replicas(policy, time, read).await?)
     }
 }

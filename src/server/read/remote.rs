@@ -145,7 +145,7 @@ pub(crate) struct RemoteShards {
 }
 
 /// A node's response, and the stale shards that it is based on.
-type Served<T> = Result<(T, ShardStaleness), RemoteError>;
+pub(super) type Served<T> = Result<(T, ShardStaleness), RemoteError>;
 
 /// A core's client for reading from other nodes. It has no peers until [`attach`](Self::attach) is called.
 /// Clones are cheap.
@@ -174,7 +174,7 @@ impl Peers {
         self.nodes().map_or(NodeState::Unreachable, |nodes| nodes.state(node))
     }
 
-    async fn stream(
+    pub(super) async fn stream(
         &self,
         node: NodeId,
         method: RpcMethod,
@@ -244,7 +244,7 @@ impl Peers {
 
     /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
     /// node, its shards and their limits. Returns one response per successful request.
-    async fn send_with_failover<T>(
+    pub(super) async fn send_with_failover<T>(
         &self,
         RemoteShards { mut shards, meta_index, mut steady }: RemoteShards,
         selector: &ReplicaSelector,
@@ -461,7 +461,7 @@ pub(super) fn unavailable_error(time: TimeRange, reason: &str) -> Error {
     ))
 }
 
-async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, RemoteError> {
+pub(super) async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, RemoteError> {
     loop {
         let Some(bytes) = stream.next().await? else {
             return Err(RemoteError::Unavailable("response ended prematurely".to_owned()));

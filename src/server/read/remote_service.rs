@@ -5,6 +5,7 @@
 //! memory, because its query holds memory on other nodes.
 
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::data::ShardRef;
@@ -17,8 +18,8 @@ use super::{FanOut, ShardsByCore};
 use crate::cluster::{Responder, RpcError};
 use crate::cores::{ScanBatch, ScanStream};
 use crate::read::messages::{
-    ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
-    RemoteSchemaResponse, encode_chunks, send, with_keepalive,
+    ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, PART_BYTES, ReadLimits, ReadMessage, RemoteScanRequest,
+    RemoteSchemaRequest, RemoteSchemaResponse, ShardStaleness, encode_chunks, send, with_keepalive,
 };
 
 type SendResult = Result<(), RpcError>;
@@ -33,13 +34,8 @@ impl FanOut {
         let Some(RemoteScanRequest { is_long, limits, mut request }) = decode_request(body, responder) else {
             return Ok(());
         };
-        let Some(_running) = self.remote_reads.begin() else {
-            return send(responder, &ReadMessage::Failed(Error::Closed)).await;
-        };
-        let admission = self.admit_read(&request.shards, &limits);
-        let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {
-            Ok(stale) => stale,
-            Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
+        let Some((_running, stale)) = self.begin_read(&request.shards, &limits, responder).await? else {
+            return Ok(());
         };
         if !stale.is_empty() {
             send(responder, &ReadMessage::ServingStale(stale)).await?;
@@ -118,13 +114,8 @@ impl FanOut {
         else {
             return Ok(());
         };
-        let Some(_running) = self.remote_reads.begin() else {
-            return send(responder, &ReadMessage::Failed(Error::Closed)).await;
-        };
-        let admission = self.admit_read(&request.shards, &limits);
-        let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {
-            Ok(stale) => stale,
-            Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
+        let Some((_running, stale)) = self.begin_read(&request.shards, &limits, responder).await? else {
+            return Ok(());
         };
         let schema_version = self.cores.schema_changes();
         let mut charge = Reservation::default();
@@ -157,9 +148,26 @@ impl FanOut {
         Ok(())
     }
 
+    /// Admits a read. Returns a guard that counts it as running, and its stale shards. Returns `None` after
+    /// it has sent a refusal.
+    pub(super) async fn begin_read(
+        &self,
+        shards: &[ShardRef],
+        limits: &ReadLimits,
+        responder: &mut dyn Responder,
+    ) -> Result<Option<(Rc<()>, ShardStaleness)>, RpcError> {
+        let Some(running) = self.remote_reads.begin() else {
+            return send(responder, &ReadMessage::Failed(Error::Closed)).await.map(|()| None);
+        };
+        match with_keepalive(self.cores.runtime(), self.admit_read(shards, limits), responder).await? {
+            Ok(stale) => Ok(Some((running, stale))),
+            Err(stale) => send(responder, &ReadMessage::TooStale(stale)).await.map(|()| None),
+        }
+    }
+
     /// Groups shards by local core and skips dropped shards. Fails if a shard has moved to another node, so
     /// that the coordinator tries another replica.
-    fn group_by_core(&self, shards: &[ShardRef]) -> EngineResult<ShardsByCore> {
+    pub(super) fn group_by_core(&self, shards: &[ShardRef]) -> EngineResult<ShardsByCore> {
         let mut by_core = ShardsByCore::new();
         for shard in shards {
             if let Some(core) = self.with_shard(*shard, |info| self.cores.core_of(info)) {
@@ -181,6 +189,6 @@ async fn next_committed(stream: &mut ScanStream, account: &QueryAccount) -> Engi
 }
 
 /// Decodes a request body. Responds with "unsupported" if another release encoded it in an unknown format.
-fn decode_request<T: BinaryCodec>(body: &[u8], responder: &mut dyn Responder) -> Option<T> {
+pub(super) fn decode_request<T: BinaryCodec>(body: &[u8], responder: &mut dyn Responder) -> Option<T> {
     decode_exact(body).inspect_err(|_| responder.unsupported()).ok()
 }

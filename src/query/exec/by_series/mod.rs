@@ -24,6 +24,7 @@ use self::interleave::{Block, Interleaver, SeriesRows, SharedBlock};
 use super::input_batch::{InputBatch, series_id};
 use super::merge::MergedScan;
 use super::pushed::Pushed;
+use super::read_ahead::StepSource;
 use super::read_mode::shares_a_tag_set;
 use super::scan::{scan_request, start_scan};
 use super::tie_order::TIED_SERIES_MAX;
@@ -111,7 +112,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
         if !(1..SERIES_MAX).contains(&request.series_max) {
             request.series_max = SERIES_MAX;
         }
-        let merged = match start_scan(scan, plan, storage, context, &request).await {
+        let merged = match start_scan(scan, plan, &StepSource::direct(storage), context, &request).await {
             Err(error) if is_too_large(&error) => return Ok(None),
             merged => merged?,
         };

@@ -15,10 +15,12 @@ use tidemark_engine::scan::request::{Ranking, ScanChunk, ScanGroup, Selection};
 use tidemark_engine::task::YieldBudget;
 use tidemark_model::series_key;
 
+use super::scan_list::ScanList;
 use crate::bind::types::Type;
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::exec::read_mode::{ReadMode, SeriesOverlap, series_overlap};
+use crate::exec::read_ahead::{ReadAhead, StepSource};
+use crate::exec::read_mode::{ReadMode, SeriesOverlap, highest_overlap};
 use crate::exec::series_limit::series_keys;
 use crate::exec::tie_order::TIED_SERIES_MAX;
 use crate::plan::{MeasurementScan, Plan};
@@ -71,9 +73,15 @@ pub(super) async fn to_batches(
     Ok(batches)
 }
 
-/// Orders the ties of one measurement. It looks up the series only when it finds a tie that shows.
-#[derive(Default)]
-pub(super) struct TieBreaker(Option<TieRule>);
+/// Orders the ties of one measurement after the other. It looks up the series only when it finds a tie that
+/// shows.
+pub(super) struct TieBreaker<'a, D> {
+    /// The rule for the current measurement.
+    rule: Option<TieRule>,
+    /// The highest overlap of all measurements.
+    overlap: Option<SeriesOverlap>,
+    ahead: ReadAhead<'a, D, TieRule>,
+}
 
 enum TieRule {
     SeriesKey,
@@ -81,17 +89,24 @@ enum TieRule {
     Tags(Vec<usize>),
 }
 
-impl TieBreaker {
+impl<'a, D: DataSource> TieBreaker<'a, D> {
+    pub(super) fn new(list: &ScanList<'a, D>) -> Self {
+        Self { rule: None, overlap: None, ahead: list.read_ahead() }
+    }
+
+    pub(super) fn begin_measurement(&mut self) {
+        self.rule = None;
+    }
+
     /// Puts the batch in InfluxDB's order. Returns false if the candidates do not determine it.
-    pub(super) async fn apply<D: DataSource>(
+    pub(super) async fn apply(
         &mut self,
-        scan: &MeasurementScan,
-        plan: &Plan,
-        storage: &D,
-        context: &QueryContext,
+        list: &ScanList<'a, D>,
+        index: usize,
         selection: &Selection,
         batch: &mut RowBatch,
     ) -> Result<bool> {
+        let (plan, context) = (list.plan, &list.context);
         let is_ordered = matches!(ReadMode::for_call(plan, &plan.calls[0].node), ReadMode::Ordered(_));
         let may_show = !plan.aux.is_empty() && selection.ranking != Ranking::Random;
         let has_equal_times = || batch.times.windows(2).any(|pair| pair[0] == pair[1]);
@@ -103,33 +118,41 @@ impl TieBreaker {
         if sorted_rows(batch, column, &[], plan.ascending).is_some() {
             return Ok(true);
         }
-        if self.0.is_none() {
-            self.0 = Some(Box::pin(tie_rule(scan, plan, storage, context.limits().budget_bytes)).await?);
+        if self.rule.is_none() {
+            self.rule = Some(Box::pin(self.find_rule(list, index)).await?);
         }
-        let Some(TieRule::Tags(tags)) = &self.0 else { return Ok(true) };
+        let Some(TieRule::Tags(tags)) = &self.rule else { return Ok(true) };
         let Some(order) = sorted_rows(batch, column, tags, plan.ascending) else { return Ok(false) };
         batch.columns = batch.columns.iter().map(|column| rows::take(column, &order)).collect();
         Ok(true)
     }
-}
 
-async fn tie_rule<D: DataSource>(
-    scan: &MeasurementScan,
-    plan: &Plan,
-    storage: &D,
-    budget_bytes: u64,
-) -> Result<TieRule> {
-    let (reader, scans) = plan.pushed_scans();
-    for scan in scans {
-        if series_overlap(storage, scan, reader, budget_bytes).await? == SeriesOverlap::TooManySeries {
+    async fn find_rule(&mut self, list: &ScanList<'a, D>, index: usize) -> Result<TieRule> {
+        let (plan, budget_bytes) = (list.plan, list.context.limits().budget_bytes);
+        if self.overlap.is_none() {
+            self.overlap =
+                Some(highest_overlap(list.storage, &list.scans, list.reader, &list.context).await?);
+        }
+        if self.overlap == Some(SeriesOverlap::TooManySeries) {
             return Ok(TieRule::SeriesKey);
         }
+        if plan.reads_subquery() {
+            return Ok(TieRule::Tags(Vec::new()));
+        }
+        self.ahead
+            .take(index, |at, source| Box::pin(tag_rule(list.scans[at], plan, source, budget_bytes)))
+            .await
     }
-    if plan.reads_subquery() {
-        return Ok(TieRule::Tags(Vec::new()));
-    }
+}
+
+async fn tag_rule<D: DataSource>(
+    scan: &MeasurementScan,
+    plan: &Plan,
+    storage: StepSource<'_, D>,
+    budget_bytes: u64,
+) -> Result<TieRule> {
     let time = time_range(plan.read_range.0, plan.read_range.1);
-    let keys = series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
+    let keys = series_keys(&storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
     // InfluxDB's comparison ends at a null, so one series without the tag can disturb the order of all
     // others.
     let is_in_every_series = |input: &usize| {

@@ -2,8 +2,7 @@
 
 use tidemark_influxql::ast::Fill;
 
-use super::Pushed;
-use crate::exec::input_batch::InputBatch;
+use super::partials::MergedPartials;
 use crate::plan::{CallInput, CallNode, Plan};
 use crate::window::{MAX_TIME, MIN_TIME};
 
@@ -50,8 +49,7 @@ impl LeadingWindows {
     }
 
     /// Returns whether the result of scanning `read_range` satisfies the LIMIT.
-    pub(super) fn is_enough(&self, result: &Pushed) -> bool {
-        let Pushed::Batch(InputBatch::Partials { partials, .. }) = result else { return false };
+    pub(super) fn is_enough(&self, partials: &MergedPartials) -> bool {
         partials.columns.iter().all(|partial| {
             let values =
                 partial.values.present.as_ref().map_or(partials.windows.len(), |present| present.count());

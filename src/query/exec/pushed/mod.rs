@@ -7,19 +7,22 @@ mod candidates;
 mod first_last;
 mod leading_windows;
 mod partials;
+mod scan_list;
 mod summary_run;
 
-use tidemark_engine::scan::request::{ScanChunk, ScanGroup, ScanOutput, Selection};
+use std::rc::Rc;
+
+use tidemark_engine::scan::request::{ScanChunk, ScanGroup, Selection};
 
 use self::candidates::TieBreaker;
 use self::first_last::FirstLastResolver;
-use self::leading_windows::LeadingWindows;
 pub(crate) use self::partials::MergedPartials;
+use self::scan_list::{ScanList, Started};
 use self::summary_run::SummaryRun;
 use super::input_batch::{INPUT_NS, InputBatch, run_cost_ns, series_id};
 use super::merge::{MergedChunk, MergedScan};
+use super::read_ahead::ReadAhead;
 use super::run_limit::RunLimit;
-use super::scan::{scan_request, start_scan};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::plan::pushdown::{Pushdown, Reduction};
@@ -36,16 +39,12 @@ pub(crate) enum Pushed {
 
 /// Reads the measurements one after the other.
 pub(crate) struct PushedSource<'a, D: DataSource> {
-    plan: &'a Plan,
-    pushdown: &'a Pushdown,
-    storage: &'a D,
-    context: QueryContext,
-    /// Seeds the random choices of `sample()`.
-    seed: u64,
-    /// The inclusive time range of the query that reads the measurements, which may be a subquery.
-    read_range: (i64, i64),
-    /// The scans that have not started, in reverse order.
-    waiting: Vec<&'a MeasurementScan>,
+    list: Rc<ScanList<'a, D>>,
+    /// The number of measurements whose scans have started.
+    started: usize,
+    ahead: ReadAhead<'a, D, Started<D::Stream>>,
+    first_last: FirstLastResolver<'a, D>,
+    ties: TieBreaker<'a, D>,
     running: Option<RunningScan<'a, D>>,
     /// The remaining candidates of the current series.
     ready: std::vec::IntoIter<RowBatch>,
@@ -54,12 +53,8 @@ pub(crate) struct PushedSource<'a, D: DataSource> {
 struct RunningScan<'a, D: DataSource> {
     scan: &'a MeasurementScan,
     merged: MergedScan<D::Stream>,
-    /// Set while only the first windows of the time range are scanned, because they may satisfy the LIMIT.
-    leading_windows: Option<LeadingWindows>,
-    first_last: FirstLastResolver,
-    ties: TieBreaker,
     run_limit: Option<RunLimit>,
-    /// What did not fit in the last [`SummaryRun`].
+    /// What did not fit in the last [`SummaryRun`], or was read when the scan started.
     held: Option<Pushed>,
 }
 
@@ -70,6 +65,7 @@ impl<D: DataSource> RunningScan<'_, D> {
         plan: &Plan,
         reduction: &Reduction,
         limit: RunLimit,
+        ignores_ties: bool,
         context: &QueryContext,
     ) -> Result<Option<Pushed>> {
         let Reduction::Partials(requested) = reduction else {
@@ -83,7 +79,7 @@ impl<D: DataSource> RunningScan<'_, D> {
         if (has_windows && plan.windows.is_irregular()) || calls.iter().any(|call| call.kind.has_summary()) {
             return Ok(None);
         }
-        let untied = if has_windows || self.first_last.ignores_ties() { &[] } else { calls };
+        let untied = if has_windows || ignores_ties { &[] } else { calls };
         let Some(run) = self.merged.next_partial_run(limit, has_windows, untied).await? else {
             return Ok(None);
         };
@@ -104,19 +100,23 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         context: &QueryContext,
         seed: u64,
     ) -> Self {
-        let (&Plan { read_range, .. }, mut waiting) = plan.pushed_scans();
-        waiting.sort_by_key(|scan| &scan.measurement.schema.measurement);
-        if plan.ascending {
-            waiting.reverse();
+        let (reader, mut scans) = plan.pushed_scans();
+        scans.sort_by_key(|scan| &scan.measurement.schema.measurement);
+        if !plan.ascending {
+            scans.reverse();
         }
+        let list = ScanList { plan, pushdown, reader, scans, storage, context: context.clone(), seed };
+        Self::starting_at(Rc::new(list), 0)
+    }
+
+    fn starting_at(list: Rc<ScanList<'a, D>>, started: usize) -> Self {
+        let (first_last, ties) = (FirstLastResolver::new(), TieBreaker::new(&list));
         Self {
-            plan,
-            pushdown,
-            storage,
-            context: context.clone(),
-            seed,
-            read_range,
-            waiting,
+            ahead: list.read_ahead(),
+            list,
+            started,
+            first_last,
+            ties,
             running: None,
             ready: Default::default(),
         }
@@ -125,13 +125,13 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
     /// Ends the scan of the current measurement.
     pub(crate) fn skip_source(&mut self) {
         if let Some(running) = self.running.take() {
-            self.context.record_scan_peak(running.merged.peak_bytes());
+            self.list.context.record_scan_peak(running.merged.peak_bytes());
         }
     }
 
     /// Ends all scans. No batches follow.
     pub(crate) fn close(&mut self) {
-        (self.waiting, self.running, self.ready) = Default::default();
+        *self = Self::starting_at(self.list.clone(), self.list.scans.len());
     }
 
     pub(crate) async fn next(&mut self) -> Result<Pushed> {
@@ -143,7 +143,7 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
             Err(
                 QueryError::MemoryLimitExceeded { .. }
                 | QueryError::Engine(tidemark_engine::Error::Limit { .. }),
-            ) if self.pushdown.may_fall_back => Ok(Pushed::NeedsRows),
+            ) if self.list.pushdown.may_fall_back => Ok(Pushed::NeedsRows),
             result => result,
         }
     }
@@ -151,29 +151,23 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
     async fn try_next(&mut self) -> Result<Pushed> {
         loop {
             let Some(running) = &mut self.running else {
-                let Some(scan) = self.waiting.pop() else { return Ok(Pushed::End) };
-                self.start(
-                    scan,
-                    LeadingWindows::for_plan(self.plan).filter(|_| !self.pushdown.may_fall_back),
-                )
-                .await?;
+                if self.started == self.list.scans.len() {
+                    return Ok(Pushed::End);
+                }
+                self.start_next().await?;
                 continue;
             };
+            let ScanList { plan, pushdown, context, .. } = &*self.list;
+            let ignores_ties = self.first_last.ignores_ties();
             if let Some(limit) = running.run_limit
                 && let Some(run) =
-                    running.next_run(self.plan, &self.pushdown.reduction, limit, &self.context).await?
+                    running.next_run(plan, &pushdown.reduction, limit, ignores_ties, context).await?
             {
                 return Ok(run);
             }
-            let (scan, leading_windows) = (running.scan, running.leading_windows.take());
-            let next = self.next_merged().await?;
-            if leading_windows.is_some_and(|leading| !leading.is_enough(&next)) {
-                self.skip_source();
-                self.start(scan, None).await?;
-            } else if matches!(next, Pushed::End) {
-                self.skip_source();
-            } else {
-                return Ok(next);
+            match self.next_merged().await? {
+                Pushed::End => self.skip_source(),
+                next => return Ok(next),
             }
         }
     }
@@ -181,14 +175,14 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
     /// Merges the next tag set of the running scan, or several that form a [`SummaryRun`].
     async fn next_merged(&mut self) -> Result<Pushed> {
         let limit = self.running.as_ref().and_then(|running| running.run_limit);
-        let mut run = match (&self.pushdown.reduction, limit) {
+        let mut run = match (&self.list.pushdown.reduction, limit) {
             (Reduction::Partials(requested), Some(limit)) => SummaryRun::new(&requested.calls, limit),
             _ => None,
         };
         while let Some(running) = &mut self.running {
             let next = if let Some(held) = running.held.take() {
                 held
-            } else if let Some((group, chunks)) = running.merged.next_group(&self.context).await? {
+            } else if let Some((group, chunks)) = running.merged.next_group(&self.list.context).await? {
                 self.merge(group, chunks).await?
             } else {
                 Pushed::End
@@ -202,40 +196,27 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         Ok(Pushed::End)
     }
 
-    async fn start(
-        &mut self,
-        scan: &'a MeasurementScan,
-        leading_windows: Option<LeadingWindows>,
-    ) -> Result<()> {
-        let Self { plan, pushdown, storage, .. } = *self;
-        let output = match &pushdown.reduction {
-            Reduction::Partials(partials) => {
-                ScanOutput::Partials { window: pushdown.window, calls: partials.calls.clone() }
-            }
-            Reduction::Candidates(selection) => {
-                ScanOutput::Candidates(Selection { seed: self.seed, ..selection.clone() })
-            }
-        };
-        let range = leading_windows.as_ref().map_or(self.read_range, |leading| leading.read_range);
-        let mut request = scan_request(scan, plan, &self.context, range, output);
-        request.derivations.clone_from(&pushdown.derivations);
-        let reader = if plan.reads_subquery() { plan.pushed_scans().0 } else { plan };
-        let merged = Box::pin(start_scan(scan, reader, storage, &self.context, &request)).await?;
-        let run_limit = RunLimit::new(plan, scan, self.context.limits());
-        let (first_last, ties) = Default::default();
-        self.running =
-            Some(RunningScan { scan, merged, leading_windows, first_last, ties, run_limit, held: None });
+    async fn start_next(&mut self) -> Result<()> {
+        let (list, index) = (&self.list, self.started);
+        self.started += 1;
+        let started = self.ahead.take(index, |at, source| {
+            let list = list.clone();
+            Box::pin(async move { list.start(at, &source).await })
+        });
+        let ((merged, held), scan) = (started.await?, list.scans[index]);
+        let run_limit = RunLimit::new(list.plan, scan, list.context.limits());
+        self.running = Some(RunningScan { scan, merged, run_limit, held: held.map(|it| Pushed::Batch(*it)) });
+        self.first_last.begin_measurement();
+        self.ties.begin_measurement();
         Ok(())
     }
 
     /// Combines the chunks that all cores have sent for one tag set.
     async fn merge(&mut self, group: ScanGroup, chunks: Vec<ScanChunk>) -> Result<Pushed> {
-        let (plan, storage, context) = (self.plan, self.storage, &self.context);
-        let Some(RunningScan { scan, first_last, ties, .. }) = &mut self.running else {
-            return Ok(Pushed::End);
-        };
+        let (list, index) = (&self.list, self.started - 1);
+        let (plan, scan, context) = (list.plan, list.scans[index], &list.context);
         context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
-        Ok(match &self.pushdown.reduction {
+        Ok(match &self.list.pushdown.reduction {
             Reduction::Partials(requested) => {
                 let Some(mut partials) =
                     MergedPartials::merge(plan, &requested.calls, chunks, context).await?
@@ -244,16 +225,16 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
                 };
                 if plan.windows.interval.is_none() && !plan.reads_subquery() {
                     let calls = requested.calls.iter().zip(&mut partials.columns);
-                    first_last.resolve(scan, plan, storage, context, &group, calls).await?;
+                    self.first_last.resolve(list, index, &group, calls).await?;
                 }
                 Pushed::Batch(InputBatch::Partials { series: series_id(scan, group), partials })
             }
             Reduction::Candidates(selection) => {
-                let selection = Selection { seed: self.seed, ..selection.clone() };
+                let selection = Selection { seed: list.seed, ..selection.clone() };
                 let chunks = candidates::merge(&selection, plan, &group, chunks, context).await?;
                 let mut batches = candidates::to_batches(&series_id(scan, group), chunks, context).await?;
                 for batch in &mut batches {
-                    if !ties.apply(scan, plan, storage, context, &selection, batch).await? {
+                    if !self.ties.apply(list, index, &selection, batch).await? {
                         return Ok(Pushed::NeedsRows);
                     }
                 }

@@ -90,6 +90,8 @@ rpc_methods! {
     RevokeSchemaLease = 0x209, Control;
     /// Returns the load of the node's replicas in a shard group.
     GroupLoad = 0x20a, Control;
+    /// Runs many small scans or schema queries on the node's shards.
+    ReadBatch = 0x20b, Query;
 }
 
 impl RpcMethod {
@@ -117,6 +119,7 @@ impl RpcMethod {
                 | Self::ConfirmReplicas
                 | Self::Scan
                 | Self::Schema
+                | Self::ReadBatch
                 | Self::DrainReport
                 | Self::NodeReport
                 | Self::DiskUsage

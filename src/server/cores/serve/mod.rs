@@ -15,6 +15,7 @@ mod imports;
 mod moved_shards;
 pub(crate) mod observer;
 mod opening_reads;
+mod read_batch;
 mod replica_check;
 mod replication;
 mod schema_leases;
@@ -53,6 +54,11 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
 ) {
     while let Ok(message) = mailbox.recv_async().await {
         match message {
+            // A batch is scheduled like the scans that it holds.
+            Message::Call { request: CoreRequest::ReadBatch(batch), reply, cancel } => {
+                let (is_long, work) = (batch.is_long, server.serve(CoreRequest::ReadBatch(batch)));
+                runtime.spawn_query(is_long, serve_call(work, reply, cancel));
+            }
             Message::Call { request, reply, cancel } => {
                 let server = Rc::clone(&server);
                 runtime.spawn(request.priority(), async move {

@@ -40,7 +40,7 @@ use crate::cores::{
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The memory of a read for each shard: its reference and its view. The engine charges for the files.
-const SHARD_READ_BYTES: u64 = 80;
+pub(super) const SHARD_READ_BYTES: u64 = 80;
 
 /// One core's record of the shards that have left this node since it started.
 #[derive(Default)]
@@ -186,6 +186,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::SchemaQuery(request, charge) => {
                 CoreReply::Schema(self.query_schema(request, charge).await)
             }
+            CoreRequest::ReadBatch(batch) => CoreReply::Batch(Box::pin(self.read_batch(batch)).await),
             CoreRequest::GrantSchemaLease { holder, meta_index } => {
                 CoreReply::SchemaLease(self.schema_leases.grant(holder, meta_index))
             }
@@ -392,7 +393,7 @@ impl<D: Disk> Server<D> {
         stats
     }
 
-    async fn query_schema(
+    pub(super) async fn query_schema(
         &self,
         request: SchemaQuery,
         mut charge: Reservation<QueryAccount>,
@@ -402,7 +403,11 @@ impl<D: Disk> Server<D> {
         tidemark_engine::scan::query_schema(sources, &request, Some(charge.sibling())).await
     }
 
-    async fn open_scan(&self, request: ScanRequest, account: QueryAccount) -> Result<Box<dyn OnDemandScan>> {
+    pub(super) async fn open_scan(
+        &self,
+        request: ScanRequest,
+        account: QueryAccount,
+    ) -> Result<Box<dyn OnDemandScan>> {
         let mut charge = Reservation::from(account);
         charge.cover(size_of::<Scan<D>>() as u64 + SHARD_READ_BYTES * request.shards.len() as u64)?;
         let sources =

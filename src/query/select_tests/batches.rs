@@ -1,0 +1,44 @@
+//! Tests that reading many measurements in batches does not change a result.
+
+use super::{query_json, source};
+
+/// Returns measurements that differ in their tags, fields and times. Most have ties.
+fn lines(first_value: usize) -> String {
+    let mut lines = String::new();
+    for (m, series, row) in (0..12 * 4 * 5).map(|at| (at / 20, at / 5 % 4, at % 5)) {
+        let tags = if m % 4 == 1 { String::new() } else { format!(",h=h{},r=r{}", m + series, series % 2) };
+        let (field, value) = (if m == 6 { "w" } else { "v" }, first_value + (m + 3 * series + row) % 4);
+        lines += &format!("m{m}{tags} {field}={value},f{}={series}i {}\n", m % 3, 10 * (row + m % 3 * 2));
+    }
+    lines
+}
+
+#[test]
+fn results_do_not_depend_on_where_batches_end() {
+    let mut source = source(&lines(0), &lines(7));
+    for from in
+        ["/m/", "m7, m1, none, m3, m10", "m2, other.m3, m4, other.m5", "/m/, other./m1/, (SELECT v FROM m2)"]
+    {
+        for (fields, clauses) in [
+            ("*", ""),
+            ("v", "WHERE r = 'r1' OR f0 > 1 ORDER BY time DESC LIMIT 3 OFFSET 1"),
+            ("v", "GROUP BY h SLIMIT 2 SOFFSET 1"),
+            ("first(v), last(v), count(v)", ""),
+            ("last(*)", "GROUP BY r ORDER BY time DESC"),
+            ("max(v), *", "GROUP BY r"),
+            ("top(v, 3), h", ""),
+            ("mode(v), percentile(f1, 50)", ""),
+            ("difference(v)", "LIMIT 2"),
+            ("mean(v)", "WHERE time >= 0 AND time < 90s GROUP BY time(10s) fill(none) LIMIT 2"),
+        ] {
+            let query = format!("SELECT {fields} FROM {from} {clauses}");
+            source.lacks_batches = true;
+            let expected = query_json(&source, &query);
+            assert!(expected.contains("values"), "{query}: {expected}");
+            for results_max in [None, Some(0), Some(1), Some(2), Some(5)] {
+                (source.lacks_batches, source.batch_results_max) = (false, results_max);
+                assert_eq!(query_json(&source, &query), expected, "{query} in batches of {results_max:?}");
+            }
+        }
+    }
+}

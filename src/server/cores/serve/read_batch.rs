@@ -1,0 +1,134 @@
+//! Runs a [read batch](tidemark_query::source::batch) on one core. Only one of its scans is open at a time.
+
+use tidemark_engine::data::{ShardRef, TagFilter};
+use tidemark_engine::disk::Disk;
+use tidemark_engine::scan::may_have_rows;
+use tidemark_engine::scan::request::{Derivation, Expr, ScanRequest, SchemaQuery, SchemaQueryKind};
+use tidemark_engine::task::YieldBudget;
+use tidemark_engine::{Error, Result};
+use tidemark_memory::{QueryAccount, Reservation};
+use tidemark_model::TimeRange;
+use tidemark_query::source::batch::{BatchReply, Read, ReadResult};
+
+use super::server::{SHARD_READ_BYTES, Server};
+use crate::cores::request::ReadBatch;
+
+/// Estimated cost of starting a read, in nanoseconds.
+const READ_NS: u64 = 5_000;
+/// A batch begins no more reads after this time, because the client gets no rows while it runs.
+const DURATION_NS_MAX: u64 = 1_000_000_000;
+/// The most variants of a condition that are shared. They differ in which of its names are tags.
+const VARIANTS_MAX: usize = 16;
+
+impl<D: Disk> Server<D> {
+    /// Returns the results of the reads before the first that exceeds a limit. The coordinator sends that one
+    /// again on its own, and then gets its error if it has one.
+    pub(super) async fn read_batch(&self, batch: ReadBatch) -> Result<BatchReply> {
+        let mut room = Room { charge: Reservation::new(&batch.account), bytes_max: batch.bytes_max };
+        let (mut results, mut conditions) = (Vec::new(), Conditions::default());
+        let (yield_budget, deadline_ns) = (YieldBudget::new(), self.now_ns() + DURATION_NS_MAX);
+        let mut views_charge = room.charge.sibling();
+        views_charge.cover(SHARD_READ_BYTES * batch.shards.len() as u64)?;
+        let views = self.unless_moved(&batch.shards, self.store.read_views(&batch.shards)).await?;
+        for read in batch.reads.iter().take_while(|_| self.now_ns() < deadline_ns) {
+            let bytes_before = room.charge.bytes();
+            let result = match &**read {
+                Read::Scan(scan)
+                    if !may_have_rows(&views, &scan.measurement, scan.time, &yield_budget).await? =>
+                {
+                    room.admit(ReadResult::Scan { chunks: Vec::new(), peak_bytes: 0 })
+                }
+                Read::Scan(scan) => self.scan_within(conditions.scan(scan, &batch.shards), &mut room).await,
+                Read::Lookup(query) => {
+                    let reply =
+                        self.query_schema(conditions.lookup(query, &batch.shards), room.charge.sibling());
+                    reply.await.and_then(|reply| room.admit(ReadResult::Lookup(reply)))
+                }
+            };
+            match result {
+                Ok(result) => results.push(result),
+                Err(Error::Budget { .. } | Error::Full { .. } | Error::Limit { .. } | Error::Invalid(_)) => {
+                    room.charge.resize(bytes_before)?;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+            yield_budget.consume_at_least(READ_NS).await;
+        }
+        Ok(BatchReply { results, charge: room.charge })
+    }
+
+    async fn scan_within(&self, request: ScanRequest, room: &mut Room) -> Result<ReadResult> {
+        room.take(size_of::<ReadResult>() as u64)?;
+        let mut scan = self.open_scan(request, room.charge.account().clone()).await?;
+        let mut chunks = Vec::new();
+        while let Some(chunk) = scan.next().await? {
+            room.take(ReadResult::chunk_bytes(&chunk))?;
+            chunks.push(chunk);
+        }
+        chunks.shrink_to_fit();
+        Ok(ReadResult::Scan { chunks, peak_bytes: scan.peak_bytes() })
+    }
+}
+
+/// The memory for the results of a batch.
+struct Room {
+    charge: Reservation<QueryAccount>,
+    bytes_max: u64,
+}
+
+impl Room {
+    fn admit(&mut self, result: ReadResult) -> Result<ReadResult> {
+        self.take(result.bytes()).map(|()| result)
+    }
+
+    fn take(&mut self, bytes: u64) -> Result<()> {
+        match self.charge.bytes() + bytes {
+            requested if requested > self.bytes_max => Err(Error::Budget { requested, max: self.bytes_max }),
+            _ => Ok(self.charge.grow(bytes)?),
+        }
+    }
+}
+
+/// The distinct conditions of a batch. Clones of a condition share its compiled regular expressions, whereas
+/// equal conditions that were decoded separately do not.
+#[derive(Default)]
+struct Conditions<'a> {
+    series: Vec<&'a Option<TagFilter>>,
+    rows: Vec<&'a Option<Expr>>,
+    derivations: Vec<&'a Vec<Derivation>>,
+    kinds: Vec<&'a SchemaQueryKind>,
+}
+
+impl<'a> Conditions<'a> {
+    /// Returns a copy of `request` for `shards`, whose conditions are clones of the first equal ones.
+    fn scan(&mut self, request: &'a ScanRequest, shards: &[ShardRef]) -> ScanRequest {
+        ScanRequest {
+            shards: shards.to_vec(),
+            series: first_equal(&mut self.series, &request.series),
+            rows: first_equal(&mut self.rows, &request.rows),
+            derivations: first_equal(&mut self.derivations, &request.derivations),
+            ..request.clone()
+        }
+    }
+
+    /// Works like [`Self::scan`].
+    fn lookup(&mut self, request: &'a SchemaQuery, shards: &[ShardRef]) -> SchemaQuery {
+        SchemaQuery {
+            shards: shards.to_vec(),
+            // As for a single schema query, only a cost depends on the time range within the shards.
+            time: if request.kind == SchemaQueryKind::Cost { request.time } else { TimeRange::ALL },
+            series: first_equal(&mut self.series, &request.series),
+            kind: first_equal(&mut self.kinds, &request.kind),
+            ..request.clone()
+        }
+    }
+}
+
+fn first_equal<'a, T: Clone + PartialEq>(known: &mut Vec<&'a T>, value: &'a T) -> T {
+    let first = known.iter().copied().find(|known| *known == value);
+    if first.is_none() && known.len() < VARIANTS_MAX {
+        known.push(value);
+    }
+    first.unwrap_or(value).clone()
+}
