@@ -17,6 +17,8 @@ pub enum Error {
     Handshake(HandshakeError),
     /// The peer was inactive for too long. The string names the phase.
     Timeout(&'static str),
+    /// The peer stopped reading a response, and was disconnected. The string names the limit.
+    StalledReader(&'static str),
     /// A body exceeds the size limit, before or after decompression.
     TooLarge { bytes_max: u64 },
     /// The memory pool for request bodies is full, and the peer may try again. `requested` is the total size
@@ -33,6 +35,7 @@ impl fmt::Display for Error {
             Self::Protocol(message) => f.write_str(message),
             Self::Handshake(error) => write!(f, "{error}"),
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
+            Self::StalledReader(cause) => write!(f, "the client stopped reading: {cause}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::PoolFull { requested, limit } => {
                 // The client library parses this message in `src/client/error_kind.rs`.

@@ -47,8 +47,9 @@ pub(crate) const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time without progress while writing a response.
 pub(crate) const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same while other requests wait for the memory that the response holds.
-pub(crate) const CONTENDED_WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while other requests make no progress for lack of the memory that the response holds. A client
+/// that reads 7 kB/s needs this long to reopen its window for the first time.
+pub(crate) const CONTENDED_WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a cancellable request runs before a client that has stopped sending is probed for a disconnect. A
 /// probe sends the first bytes of the response early, which breaks simple clients that read only once. The

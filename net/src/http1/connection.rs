@@ -10,6 +10,7 @@ use std::task::{Poll, Waker};
 use futures_lite::AsyncWriteExt;
 use hyper::body::{Body as _, Incoming};
 
+use super::download::Download;
 use super::hangup::DisconnectDetector;
 use super::memory::ConnectionMemory;
 use super::upload::Upload;
@@ -59,14 +60,12 @@ pub(super) struct Connection {
     /// When the connection began to linger: to discard input after its last response, so that closing does
     /// not reset the connection before the peer has read the response.
     pub lingering_since_ms: Cell<Option<u64>>,
-    /// The socket's send buffer is full.
-    pub is_write_blocked: Cell<bool>,
+    pub download: Download,
     /// An unsent response holds memory that other requests may wait for.
     pub holds_memory: Cell<bool>,
     /// Time of the last read, or of the end of the last request if that is later.
     pub last_read_ms: Cell<u64>,
-    /// Time of the last write, or the time at which writing became blocked if that is later.
-    pub last_write_ms: Cell<u64>,
+    last_write_ms: Cell<u64>,
     pub disconnect_detector: DisconnectDetector,
     pub memory: ConnectionMemory,
     pub parking: Cell<Parking>,
@@ -86,6 +85,8 @@ pub(super) enum ConnectionState {
     ShuttingDown,
     /// Timed out in the named phase, such as "reading the request body".
     TimedOut(&'static str),
+    /// The client stopped reading its response, and reached the named limit.
+    Stalled(&'static str),
 }
 
 /// A *parked* connection waits for its next request without hyper and its buffers.
@@ -196,29 +197,43 @@ impl Connection {
         poll_fn(|cx| {
             self.register_waker(cx.waker());
             match self.state.get() {
-                ConnectionState::TimedOut(_) => Poll::Ready(()),
+                ConnectionState::TimedOut(_) | ConnectionState::Stalled(_) => Poll::Ready(()),
                 _ => reading.as_mut().poll(cx),
             }
         })
         .await;
     }
 
-    /// Returns whether the client is too slow to keep memory that other connections lack. Call it every tick.
-    pub(crate) fn is_too_slow(&self, now_ms: u64) -> bool {
+    /// Returns the state in which the connection must end, if it has reached a limit. Call it every tick.
+    pub(crate) fn check_limits(&self, now_ms: u64) -> Option<ConnectionState> {
+        let is_too_slow = self.is_too_slow(now_ms);
+        if self.download.paused() > limits::WRITE_STALL_TIMEOUT {
+            return Some(ConnectionState::Stalled("the pause reached the time limit"));
+        }
+        if is_too_slow && self.download.is_blocked() {
+            return Some(ConnectionState::Stalled("other connections need its memory"));
+        }
+        let too_slow = is_too_slow.then_some("waiting for a slow client");
+        self.timed_out_phase(now_ms).or(too_slow).map(ConnectionState::TimedOut)
+    }
+
+    /// Returns whether the client is too slow to keep memory that other connections lack.
+    fn is_too_slow(&self, now_ms: u64) -> bool {
         let expects_input = self.head_since_ms.get().is_some()
             || self.draining_since_ms.get().is_some()
             || self.is_reading_body.get();
-        let awaits_client = self.is_write_blocked.get() || (expects_input && self.is_read_blocked.get());
+        let awaits_client = self.download.is_blocked() || (expects_input && self.is_read_blocked.get());
         if !awaits_client || self.progress_bytes.get() >= limits::PROGRESS_BYTES_MIN {
             self.progress_ms.set(now_ms);
             self.progress_bytes.set(0);
         }
-        now_ms.saturating_sub(self.progress_ms.get()) > limits::PROGRESS_TIMEOUT.as_millis() as u64
+        let timeout = self.download.extend(limits::PROGRESS_TIMEOUT);
+        now_ms.saturating_sub(self.progress_ms.get()) > timeout.as_millis() as u64
             && self.memory.is_contended()
     }
 
     /// Returns the phase that has timed out, if any.
-    pub(crate) fn timed_out_phase(&self, now_ms: u64) -> Option<&'static str> {
+    fn timed_out_phase(&self, now_ms: u64) -> Option<&'static str> {
         let has_elapsed = |since_ms: u64, timeout: std::time::Duration| {
             now_ms.saturating_sub(since_ms) > timeout.as_millis() as u64
         };
@@ -226,9 +241,6 @@ impl Connection {
             && let Some(since_ms) = self.lingering_since_ms.get()
         {
             return has_elapsed(since_ms, limits::LINGER_MAX).then_some("discarding a rejected request body");
-        }
-        if self.is_write_blocked.get() && has_elapsed(self.last_write_ms.get(), limits::WRITE_STALL_TIMEOUT) {
-            return Some("writing the response");
         }
         if self.upload.tick(now_ms, self.is_reading_body.get()) {
             return Some("reading a slow request body while other requests wait for memory");
@@ -238,10 +250,16 @@ impl Connection {
                 self.is_reading_body.get() && has_elapsed(self.last_read_ms.get(), limits::BODY_READ_TIMEOUT);
             return is_timed_out.then_some("reading the request body");
         }
-        if let Some(since_ms) = self.head_since_ms.get() {
-            return has_elapsed(since_ms, limits::HEAD_TIMEOUT).then_some("reading the request headers");
+        // A request ends once hyper has its response, which the client may take much longer to read.
+        if self.download.is_blocked() {
+            return None;
         }
-        has_elapsed(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
+        let written_ms = self.last_write_ms.get();
+        if let Some(since_ms) = self.head_since_ms.get() {
+            return has_elapsed(since_ms.max(written_ms), limits::HEAD_TIMEOUT)
+                .then_some("reading the request headers");
+        }
+        has_elapsed(self.last_read_ms.get().max(written_ms), limits::IDLE_TIMEOUT).then_some("idle")
     }
 
     pub(crate) fn is_idle(&self, now_ms: u64) -> bool {
@@ -265,7 +283,7 @@ impl Connection {
     }
 
     pub(crate) fn record_write(&self, count: usize) {
-        self.is_write_blocked.set(false);
+        self.download.end_pause();
         self.disconnect_detector.output_written();
         self.last_write_ms.set(self.now_ms());
         self.progress_bytes.update(|bytes| bytes + count as u64);
@@ -273,8 +291,14 @@ impl Connection {
     }
 
     pub(crate) fn record_write_blocked(&self) {
-        if !self.is_write_blocked.replace(true) {
-            self.last_write_ms.set(self.now_ms());
+        self.download.record_blocked(self.now_ms());
+    }
+
+    /// Checks from time to time whether the client is reading a blocked response.
+    pub(crate) fn sample_download(&self, stream: &impl Stream) {
+        if self.download.needs_sample(|| self.now_ms()) {
+            let taken = self.download.record_sample(self.now_ms(), stream.queued_bytes());
+            self.progress_bytes.update(|bytes| bytes + taken as u64);
         }
     }
 }
@@ -300,7 +324,7 @@ impl TableEntry {
             draining_since_ms: Cell::new(None),
             lingering_since_ms: Cell::new(None),
             holds_memory: Cell::new(false),
-            is_write_blocked: Cell::new(false),
+            download: Download::default(),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
             disconnect_detector: DisconnectDetector::default(),
@@ -338,7 +362,8 @@ impl ActiveRequest {
         connection.head_since_ms.set(None);
         connection.has_head_text.set(false);
         connection.was_body_polled.set(false);
-        connection.holds_memory.update(|holds| holds && connection.is_write_blocked.get());
+        connection.holds_memory.update(|holds| holds && connection.download.is_blocked());
+        connection.download.begin_response();
         connection.memory.begin_request();
         Self(Rc::clone(connection))
     }

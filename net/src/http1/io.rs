@@ -57,6 +57,10 @@ impl<S: Stream> HyperIo<S> {
         }
     }
 
+    pub(super) fn stream(&self) -> &S {
+        &self.stream
+    }
+
     pub(super) fn into_stream(self) -> S {
         self.stream
     }
@@ -114,8 +118,7 @@ impl<S: Stream> HyperIo<S> {
                     }
                 },
                 Step::Check(probe) => {
-                    if probe.is_some_and(|probe| !connection.is_write_blocked.get() && self.probe(probe, cx))
-                    {
+                    if probe.is_some_and(|probe| !connection.download.is_blocked() && self.probe(probe, cx)) {
                         hangup.probe_sent(connection.now_ms());
                     }
                     if self.stream.is_broken() {
@@ -289,7 +292,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         self.is_flushed = flushed.is_ready();
         match &self.connection {
             Some(connection) if self.is_flushed => {
-                connection.is_write_blocked.set(false);
+                connection.download.end_pause();
                 connection.memory.set_unsent(0);
                 if connection.requests_active.get() == 0 {
                     connection.memory.end_response();

@@ -20,6 +20,7 @@ mod admission;
 mod body;
 pub mod client;
 mod connection;
+mod download;
 mod hangup;
 mod io;
 mod last_wakeup;
@@ -106,13 +107,12 @@ impl Connections {
         let now_ms = (self.0.clock)();
         let mut idle = 0;
         for connection in self.0.open_connections.borrow().values() {
-            let too_slow = connection.is_too_slow(now_ms).then_some("waiting for a slow client");
-            if let Some(phase) = connection.timed_out_phase(now_ms).or(too_slow) {
+            if let Some(state) = connection.check_limits(now_ms) {
                 self.0.update_stats(|stats| stats.connections_timed_out += 1);
-                connection.set_state(ConnectionState::TimedOut(phase));
+                connection.set_state(state);
             }
             connection.stop_stalled_drain(now_ms);
-            if connection.disconnect_detector.tick() {
+            if connection.disconnect_detector.tick() || connection.download.needs_sample(|| now_ms) {
                 connection.wake();
             }
             if connection.is_idle(now_ms) {
@@ -129,16 +129,15 @@ impl Connections {
         idle
     }
 
-    /// Closes the connections whose response [holds memory](Cancellation::mark_holding_memory) and has made
-    /// no progress for a few seconds. Call it with each tick while that memory is short.
+    /// Closes the connections whose response [holds memory](Cancellation::mark_holding_memory) and whose
+    /// client has stopped reading. Call it with each tick while other requests starve for that memory.
     pub fn close_stalled(&self) {
-        let cutoff_ms =
-            (self.0.clock)().saturating_sub(limits::CONTENDED_WRITE_STALL_TIMEOUT.as_millis() as u64);
         for connection in self.0.open_connections.borrow().values() {
-            let is_stalled = connection.is_write_blocked.get() && connection.last_write_ms.get() < cutoff_ms;
+            let download = &connection.download;
+            let is_stalled = download.paused() > download.extend(limits::CONTENDED_WRITE_STALL_TIMEOUT);
             if is_stalled && connection.holds_memory.take() {
                 self.0.update_stats(|stats| stats.connections_timed_out += 1);
-                connection.set_state(ConnectionState::TimedOut("writing the response"));
+                connection.set_state(ConnectionState::Stalled("other queries need its memory"));
             }
         }
     }
@@ -295,9 +294,13 @@ where
     let (mut is_shutting_down, mut hyper_waker) = (false, HyperWaker::default());
     poll_fn(|cx| {
         connection.register_waker(cx.waker());
-        if let ConnectionState::TimedOut(phase) = connection.state.get() {
-            return Poll::Ready(ControlFlow::Break(Err(Error::Timeout(phase))));
+        let fail = |error| Poll::Ready(ControlFlow::Break(Err(error)));
+        match connection.state.get() {
+            ConnectionState::TimedOut(phase) => return fail(Error::Timeout(phase)),
+            ConnectionState::Stalled(cause) => return fail(Error::StalledReader(cause)),
+            ConnectionState::Serving | ConnectionState::ShuttingDown => {}
         }
+        connection.sample_download(io.borrow().stream());
         if let Poll::Ready(result) = Pin::new(&mut serving).poll(&mut hyper_waker.context(cx.waker())) {
             return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
         }

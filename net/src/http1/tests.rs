@@ -12,6 +12,7 @@ use tidemark_memory::Pool;
 
 use super::*;
 use crate::socket::draining::DrainingStream;
+use crate::socket::peeked::PeekedStream;
 use crate::socket::sim::{Faults, Pipe, pair};
 
 /// Responds with the body's length and first bytes, or with the error.
@@ -539,4 +540,86 @@ fn gzip_response_round_trips() {
         }
         assert_eq!(inflate.finish().unwrap(), text.as_bytes());
     });
+}
+
+/// A socket whose send buffer never drains far enough for another write.
+struct Congested {
+    request: &'static [u8],
+    queued_bytes: Rc<Cell<usize>>,
+}
+
+impl Stream for Congested {
+    fn peer(&self) -> Peer {
+        Peer::Unix
+    }
+
+    fn queued_bytes(&self) -> Option<usize> {
+        Some(self.queued_bytes.get())
+    }
+}
+
+type Polled<T> = Poll<std::io::Result<T>>;
+
+impl futures_lite::AsyncRead for Congested {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Polled<usize> {
+        if self.request.is_empty() {
+            Poll::Pending
+        } else {
+            Pin::new(&mut self.request).poll_read(cx, buffer)
+        }
+    }
+}
+
+impl futures_lite::AsyncWrite for Congested {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Polled<usize> {
+        Poll::Pending
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Returns the second at which a client is disconnected, if it is. It takes bytes when `reads` says so.
+fn second_of_disconnect(is_starved: bool, reads: fn(u64) -> bool) -> Option<u64> {
+    let (now_ms, queued_bytes) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(4 << 20)));
+    let clock = Rc::clone(&now_ms);
+    let connections = Connections::new(Budget::unlimited(), move || clock.get());
+    let socket = Congested { request: PING.as_bytes(), queued_bytes: Rc::clone(&queued_bytes) };
+    let stream = PeekedStream::new(Vec::new(), Box::new(DrainingStream::new(socket)));
+    let mut serving = Box::pin(connections.serve(stream, async |_, request: Request<RequestBody>| {
+        request.body().cancellation().mark_holding_memory();
+        Response::new(ResponseBody::full("rows"))
+    }));
+    (0..2 * limits::IDLE_TIMEOUT.as_secs()).find(|&second| {
+        now_ms.set(second * 1_000);
+        queued_bytes.update(|bytes| if reads(second) { bytes - 1_000 } else { bytes });
+        connections.tick();
+        if is_starved {
+            connections.close_stalled();
+        }
+        let result = block_on(poll_once(&mut serving));
+        assert!(matches!(result, None | Some(Err(Error::StalledReader(_)))), "{result:?}");
+        result.is_some()
+    })
+}
+
+#[test]
+fn client_that_keeps_reading_is_never_disconnected() {
+    assert_eq!(second_of_disconnect(false, |second| second % 100 == 0), None);
+    assert_eq!(second_of_disconnect(true, |_| true), None);
+    // Linux reopens the window at these times for a client that reads 7 kB/s.
+    assert_eq!(second_of_disconnect(true, |second| second % 14 == 10), None);
+}
+
+#[test]
+fn client_that_stops_reading_is_disconnected_sooner_if_queries_starve() {
+    assert_eq!(second_of_disconnect(false, |_| false), Some(122));
+    assert_eq!(second_of_disconnect(true, |_| false), Some(12));
+    assert_eq!(second_of_disconnect(true, |second| second <= 200), Some(212));
+    assert_eq!(second_of_disconnect(true, |second| [10, 30].contains(&second)), Some(57));
 }

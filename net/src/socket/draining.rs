@@ -68,6 +68,10 @@ impl<S: Stream> Stream for DrainingStream<S> {
         self.stream.limit_unsent_bytes();
     }
 
+    fn queued_bytes(&self) -> Option<usize> {
+        self.stream.queued_bytes()
+    }
+
     fn is_broken(&self) -> bool {
         self.has_failed || self.stream.is_broken()
     }

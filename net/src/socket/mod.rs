@@ -60,6 +60,11 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
     fn limit_unsent_bytes(&self) {}
 
+    /// Returns the size of the output that the kernel holds for the peer, if known. Makes a system call.
+    fn queued_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns whether the peer is known to have disconnected, without sending data. A closed TCP peer is
     /// detected only after a write to it.
     fn is_broken(&self) -> bool {
@@ -116,6 +121,10 @@ impl Stream for BoxStream {
 
     fn limit_unsent_bytes(&self) {
         (**self).limit_unsent_bytes();
+    }
+
+    fn queued_bytes(&self) -> Option<usize> {
+        (**self).queued_bytes()
     }
 
     fn is_broken(&self) -> bool {

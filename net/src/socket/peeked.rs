@@ -76,6 +76,10 @@ impl Stream for PeekedStream {
         self.stream.buffer_bytes()
     }
 
+    fn queued_bytes(&self) -> Option<usize> {
+        self.stream.queued_bytes()
+    }
+
     fn is_broken(&self) -> bool {
         self.stream.is_broken()
     }

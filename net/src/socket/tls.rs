@@ -86,6 +86,10 @@ impl Stream for Tls {
         2 * RECORD_BYTES
     }
 
+    fn queued_bytes(&self) -> Option<usize> {
+        self.0.get_ref().0.queued_bytes()
+    }
+
     fn is_broken(&self) -> bool {
         self.0.get_ref().0.is_broken()
     }

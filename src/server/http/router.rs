@@ -173,8 +173,12 @@ impl Http {
             let http = Rc::clone(self);
             async move { http.respond(peer, request).await }
         });
-        if let Err(error) = served.await {
-            tracing::debug!(%peer, %error, "connection ended");
+        match served.await {
+            Ok(()) => {}
+            Err(tidemark_net::Error::StalledReader(cause)) => {
+                tracing::warn!(%peer, cause, "disconnected a client that stopped reading its response");
+            }
+            Err(error) => tracing::debug!(%peer, %error, "connection ended"),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::io::{self, IoSlice, Read};
 use std::mem::MaybeUninit;
 use std::net::Shutdown;
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -33,6 +34,14 @@ impl Stream for SocketStream {
     fn limit_unsent_bytes(&self) {
         // A failure only increases the latency of urgent messages.
         let _ = self.registered.socket().set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    }
+
+    fn queued_bytes(&self) -> Option<usize> {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the socket is open, and this request, also known as `SIOCOUTQ`, writes one `int`.
+        let status =
+            unsafe { libc::ioctl(self.registered.socket().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+        usize::try_from(bytes).ok().filter(|_| status == 0)
     }
 
     fn is_broken(&self) -> bool {
