@@ -20,6 +20,6 @@ mod reservation;
 
 pub use error::{Error, Result};
 pub use pool::{Pool, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
-pub use query::{Grant, QueryAccount, QueryPool, ReservedBytes, Urgency};
+pub use query::{Grant, QueryAccount, QueryPool, ReservedBytes, StarvationWatch, Urgency};
 pub use queue::{Ticket, WaitQueue};
 pub use reservation::{Account, Reservation};

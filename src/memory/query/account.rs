@@ -25,6 +25,7 @@ impl Grant {
         Self(Arc::new(Balance {
             pool: pool.clone(),
             urgency,
+            is_queued: holding.bytes > 0,
             // A query of another node has one unqueued grant per scan and core, and they must fit together.
             room_max: if holding.bytes == 0 { pool.scan_target() / 4 } else { u64::MAX },
             used: AtomicU64::new(0),
@@ -62,6 +63,8 @@ impl Drop for Grant {
 struct Balance {
     pool: QueryPool,
     urgency: Urgency,
+    /// False for a grant from [`QueryPool::open`].
+    is_queued: bool,
     /// The most that committing sets aside for growth.
     room_max: u64,
     /// The sum of the reservations.
@@ -109,6 +112,8 @@ impl Balance {
             }
         }
         self.pool.0.refusals.fetch_add(1, SeqCst);
+        ledger.refusals.fatal += u64::from(urgency == Urgency::Committed);
+        ledger.refusals.remote += u64::from(urgency == Urgency::Admitted && !self.is_queued);
         Err(Error::Full { pool: QueryPool::NAME, requested: bytes, limit: self.pool.query_limit() })
     }
 

@@ -38,6 +38,15 @@ pub enum Urgency {
     Essential,
 }
 
+/// How often memory was refused to work that cannot wait in the pool's queues.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct UnqueuedRefusals {
+    /// The query failed, because it had begun its response or could wait no longer.
+    pub fatal: u64,
+    /// The read was for another node, which retries it.
+    pub remote: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     size: u64,
@@ -46,6 +55,7 @@ pub(super) struct Ledger {
     queues: [WaitQueue<u64>; 3],
     /// How many waiters have been admitted from each queue.
     admitted: [u64; 3],
+    pub refusals: UnqueuedRefusals,
 }
 
 impl Ledger {
@@ -57,7 +67,7 @@ impl Ledger {
         self.held.iter().sum()
     }
 
-    fn waiting(&self, class: Class) -> usize {
+    pub(super) fn waiting(&self, class: Class) -> usize {
         self.queues[class as usize].len()
     }
 

@@ -7,6 +7,7 @@
 
 mod account;
 mod ledger;
+mod starvation;
 
 use std::future::poll_fn;
 use std::sync::atomic::AtomicU64;
@@ -18,6 +19,7 @@ use crate::queue::Ticket;
 pub use account::{Grant, QueryAccount, ReservedBytes};
 pub use ledger::Urgency;
 use ledger::{Class, Holding, Ledger};
+pub use starvation::StarvationWatch;
 
 /// Bounds on the initial grant, which is 1/256 of the pool. A query of a few series needs less.
 const INITIAL_BYTES_MIN: u64 = 64 << 10;
@@ -74,8 +76,9 @@ impl QueryPool {
         self.ledger().held()
     }
 
-    pub fn has_waiters(&self) -> bool {
-        self.ledger().waiting_total() > 0
+    /// Tells each [`StarvationWatch`] that a query failed without being admitted.
+    pub fn record_rejection(&self) {
+        self.ledger().refusals.fatal += 1;
     }
 
     /// Returns how often a grant could not grow.

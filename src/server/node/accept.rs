@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark_memory::Reservation;
+use tidemark_memory::{Reservation, StarvationWatch};
 use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
 use tidemark_net::http1::Connections;
 use tidemark_net::socket::draining::DrainingStream;
@@ -106,15 +106,14 @@ pub(crate) fn start_listening(
     });
     let (connections, cores) = (services.connections.clone(), services.cores.clone());
     runtime.spawn(Priority::Control, async move {
-        let (mut idle, mut refusals) = (0, 0);
+        let (mut idle, mut queries) = (0, StarvationWatch::new(cores.query_pool()));
         loop {
             match connections.open_count() == idle {
                 true => cores.runtime().housekeeping_tick().await,
                 false => cores.runtime().sleep(IDLE_CHECK_INTERVAL).await,
             }
             idle = connections.tick();
-            let pool = cores.query_pool();
-            if std::mem::replace(&mut refusals, pool.refusals()) != refusals || pool.has_waiters() {
+            if queries.is_starved(cores.runtime().monotonic_ns() / 1_000_000) {
                 connections.close_stalled();
             }
             cores.idle_connections().set(cores.this(), idle as u64);

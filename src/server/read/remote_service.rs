@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidemark_engine::data::ShardRef;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_memory::{Grant, QueryAccount, Reservation, Urgency};
+use tidemark_memory::{Grant, QueryAccount, Reservation, StarvationWatch, Urgency};
 
 use super::reply_memory::reply_bytes;
 use super::{FanOut, ShardsByCore};
@@ -24,8 +24,8 @@ use crate::read::messages::{
 
 type SendResult = Result<(), RpcError>;
 
-/// While queries wait for memory, a scan ends if its coordinator takes nothing for this long. That node does
-/// not know of the waiters, so it is patient with a stalled client. This is shorter than a query may wait.
+/// While queries starve for memory, a scan ends if its coordinator takes nothing for this long. That node
+/// does not know of them, so it is patient with a stalled client. This is shorter than a query may wait.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl FanOut {
@@ -94,11 +94,7 @@ impl FanOut {
             }
             has_sent = true;
             let mut sending = pin!(responder.send(message));
-            let mut sent = runtime.timeout(STALL_TIMEOUT, sending.as_mut()).await;
-            while sent.is_none() && !self.cores.query_pool().has_waiters() {
-                sent = runtime.timeout(KEEPALIVE_INTERVAL, sending.as_mut()).await;
-            }
-            let Some(sent) = sent else {
+            let Some(sent) = self.unless_stalled(sending.as_mut()).await else {
                 drop((stream, grant));
                 sending.await?;
                 break Error::QUERY_POOL_FULL;
@@ -106,6 +102,25 @@ impl FanOut {
             sent?;
         };
         send(responder, &ReadMessage::Failed(error)).await
+    }
+
+    /// Waits for the coordinator to take a message. Returns `None` if the scan must give up its memory.
+    async fn unless_stalled<T>(&self, mut sending: impl Future<Output = T> + Unpin) -> Option<T> {
+        let (runtime, mut queries, mut paused) = (self.cores.runtime(), None, Duration::ZERO);
+        loop {
+            if let Some(sent) = runtime.timeout(KEEPALIVE_INTERVAL, &mut sending).await {
+                return Some(sent);
+            }
+            paused += KEEPALIVE_INTERVAL;
+            let queries = queries.get_or_insert_with(|| StarvationWatch::new(self.cores.query_pool()));
+            if queries.is_starved(paused.as_millis() as u64) && paused >= STALL_TIMEOUT {
+                tracing::warn!(
+                    ?paused,
+                    "ended a scan that another node stopped reading; other queries need its memory"
+                );
+                return None;
+            }
+        }
     }
 
     /// Handles a schema RPC. Fails only if the caller has disconnected.

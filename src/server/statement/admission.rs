@@ -120,10 +120,15 @@ impl<'a> Admission<'a> {
         }
     }
 
+    fn reject(&self) -> QueryError {
+        self.cores.query_pool().record_rejection();
+        QueryError::Overloaded
+    }
+
     /// Waits for a grant. Fails if the queue is full, or the statement has waited too long.
     pub(super) async fn wait(&mut self) -> Result<Grant> {
         if self.must_shed() {
-            return Err(QueryError::Overloaded);
+            return Err(self.reject());
         }
         let (runtime, counters) = (self.cores.runtime(), self.cores.counters());
         counters::add(&counters.query_waits, 1);
@@ -140,7 +145,7 @@ impl<'a> Admission<'a> {
             let now_ns = runtime.monotonic_ns();
             self.waited += Duration::from_nanos(now_ns - started_ns);
             if grant.is_some() || !self.is_detached {
-                return grant.ok_or(QueryError::Overloaded);
+                return grant.ok_or_else(|| self.reject());
             }
             // No client would retry, so the statement goes to the back of the queue.
             (self.arrived_ns, self.waited, self.backoff) = (now_ns, Duration::ZERO, BACKOFF_MAX);

@@ -205,7 +205,7 @@ fn large_queries_wait_and_are_then_refused_while_others_pass() {
 }
 
 #[test]
-#[ignore = "waits for a timeout of five seconds"]
+#[ignore = "waits for a timeout of ten seconds"]
 fn stalled_reader_gives_way_to_a_waiting_query() {
     let node = Node::start(SMALLEST);
     let client = node.client();
@@ -217,5 +217,6 @@ fn stalled_reader_gives_way_to_a_waiting_query() {
     );
     wait_until("the reader holds memory", || metric(&client, "query_pool_bytes") > 4 << 20);
     assert!(client.query("db", &count_windows(250_000, "")).contains(",250000]"));
+    wait_until("the disconnect is logged", || node.log().contains("other queries need its memory"));
     wait_until("the pool is empty", || metric(&client, "query_pool_bytes") == 0);
 }
