@@ -38,7 +38,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         policies.iter().try_for_each(|policy| export_policy(&mut server, policy, &mut points, out))
     };
     let mut file = match flags.path.as_str() {
-        "" | "-" => ExportFile::stdout(),
+        "" | "-" => ExportFile::InPlace(crate::spool::stdout()),
         path => {
             ExportFile::create(Path::new(path)).map_err(|error| format!("failed to write {path}: {error}"))?
         }

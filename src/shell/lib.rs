@@ -37,6 +37,7 @@ pub mod response;
 mod script;
 mod session;
 pub mod socket;
+mod spool;
 mod statement;
 mod text;
 mod watch;

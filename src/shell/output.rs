@@ -2,9 +2,10 @@
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
 use super::output_file::{OutputFile, OutputKind};
+use super::spool::{self, Spool};
 
 /// The destination of query results.
 pub(crate) struct Output {
@@ -53,9 +54,7 @@ impl Output {
                 Some(lines) => {
                     ResultWriter::Buffered { text: Vec::new(), lines_left: lines.saturating_sub(2) }
                 }
-                None => {
-                    ResultWriter::Direct(Box::new(BufWriter::with_capacity(64 << 10, io::stdout().lock())))
-                }
+                None => ResultWriter::Direct(Box::new(BufWriter::with_capacity(64 << 10, spool::stdout()))),
             },
         }
     }
@@ -69,7 +68,7 @@ pub(crate) enum ResultWriter<'a> {
         text: Vec<u8>,
         lines_left: usize,
     },
-    Paged(Child),
+    Paged(Child, Spool),
 }
 
 impl ResultWriter<'_> {
@@ -81,9 +80,11 @@ impl ResultWriter<'_> {
             stdout.write_all(text)?;
             stdout.flush()?;
         }
-        if let Self::Paged(child) = &mut self {
-            drop(child.stdin.take());
+        if let Self::Paged(mut child, mut input) = self {
+            let sent = input.flush();
+            drop(input);
             child.wait()?;
+            return sent.or_else(|error| if is_closed_pipe(&error) { Ok(()) } else { Err(error) });
         }
         Ok(())
     }
@@ -93,12 +94,7 @@ impl Write for ResultWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Direct(out) => return out.write(bytes),
-            Self::Paged(child) => {
-                return match &mut child.stdin {
-                    Some(stdin) => stdin.write(bytes),
-                    None => Err(io::ErrorKind::BrokenPipe.into()),
-                };
-            }
+            Self::Paged(_, input) => return input.write(bytes),
             Self::Buffered { text, lines_left } => {
                 text.extend_from_slice(bytes);
                 let lines = bytes.iter().filter(|&&byte| byte == b'\n').count();
@@ -108,7 +104,7 @@ impl Write for ResultWriter<'_> {
                 }
                 let text = std::mem::take(text);
                 *self = match start_pager() {
-                    Some(child) => Self::Paged(child),
+                    Some((child, input)) => Self::Paged(child, input),
                     None => Self::Direct(Box::new(io::stdout())),
                 };
                 self.write_all(&text)?;
@@ -120,21 +116,24 @@ impl Write for ResultWriter<'_> {
     fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Direct(out) => out.flush(),
-            Self::Buffered { .. } | Self::Paged(_) => Ok(()),
+            Self::Buffered { .. } | Self::Paged(..) => Ok(()),
         }
     }
 }
 
 /// Starts `$PAGER`, or `less` without line wrapping. Returns `None` on failure.
-fn start_pager() -> Option<Child> {
+fn start_pager() -> Option<(Child, Spool)> {
     let pager = std::env::var("PAGER").ok().filter(|pager| !pager.trim().is_empty());
     let command = pager.unwrap_or_else(|| "less".to_owned());
+    let (reader, writer) = io::pipe().ok()?;
+    let input = Spool::new(writer).ok()?;
     Command::new("sh")
         .args(["-c", &format!("exec {command}")])
         .env("LESS", std::env::var("LESS").unwrap_or_else(|_| "-RS".to_owned()))
-        .stdin(Stdio::piped())
+        .stdin(reader)
         .spawn()
         .ok()
+        .map(|child| (child, input))
 }
 
 /// Returns whether the reader closed the pipe, as in `tidemark … | head`. This is not a failure.

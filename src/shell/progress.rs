@@ -16,11 +16,12 @@ struct State {
     started: Instant,
     rows: u64,
     bar: Option<ProgressBar>,
+    is_hidden: bool,
 }
 
 impl QueryProgress {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(State { started: Instant::now(), rows: 0, bar: None })))
+        Self(Arc::new(Mutex::new(State { started: Instant::now(), rows: 0, bar: None, is_hidden: false })))
     }
 
     /// Adds to the count of rows received.
@@ -33,7 +34,7 @@ impl QueryProgress {
     /// Redraws the spinner, unless the query has run for less than [`DISPLAY_DELAY`].
     pub(crate) fn tick(&self) {
         let Ok(mut state) = self.0.lock() else { return };
-        if state.started.elapsed() < DISPLAY_DELAY {
+        if state.is_hidden || state.started.elapsed() < DISPLAY_DELAY {
             return;
         }
         let (rows, seconds) = (state.rows, state.started.elapsed().as_secs_f64());
@@ -45,6 +46,13 @@ impl QueryProgress {
         let row_count = if rows > 0 { format!(", {} rows", HumanCount(rows)) } else { String::new() };
         bar.set_message(format!("{seconds:.1} s{row_count}  (Ctrl-C to cancel)"));
         bar.tick();
+    }
+
+    /// Stops drawing the spinner, because a pager has the screen.
+    pub(crate) fn hide(&self) {
+        if let Ok(mut state) = self.0.lock() {
+            state.is_hidden = true;
+        }
     }
 
     /// Erases the spinner.

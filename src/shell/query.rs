@@ -1,6 +1,5 @@
 //! Runs InfluxQL: sends the query, prints results as they arrive, reports errors and handles Ctrl-C.
 
-use std::io::Write;
 use std::time::Instant;
 
 use tidemark_influxql::{
@@ -10,7 +9,7 @@ use tidemark_influxql::{
 use super::chart::Chart;
 use super::connection::{Connection, QueryRequest, RequestError, ResponseStream};
 use super::format::{Format, FormatContext, Formatter, Schema, SchemaSource, escape_controls, formatter};
-use super::output::is_closed_pipe;
+use super::output::{ResultWriter, is_closed_pipe};
 use super::progress::QueryProgress;
 use super::response::value_to_string;
 use super::session::{Result, Session, ShellError};
@@ -128,7 +127,7 @@ fn execute_and_print(
 fn write_response(
     chunks: ResponseStream,
     formatter: &mut dyn Formatter,
-    out: &mut dyn Write,
+    out: &mut ResultWriter<'_>,
     progress: Option<&QueryProgress>,
     advice: &mut Vec<String>,
 ) -> std::io::Result<Outcome> {
@@ -155,6 +154,9 @@ fn write_response(
             progress.clear();
         }
         formatter.write_chunk(chunk, out)?;
+        if let (Some(progress), ResultWriter::Paged(..)) = (progress, &out) {
+            progress.hide();
+        }
     }
     formatter.finish(out)?;
     Ok(match error {

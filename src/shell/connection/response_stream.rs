@@ -1,6 +1,7 @@
 //! Reads the chunks of a query response.
 
 use std::io::{BufReader, Read};
+use std::time::{Duration, Instant};
 
 use tidemark_influxql::{Parameters, parse_query};
 use ureq::http::Response;
@@ -8,6 +9,11 @@ use ureq::http::Response;
 use super::error::{ERROR_BYTES_MAX, RequestError, error_message, read_error_body};
 use crate::interrupt::Interrupt;
 use crate::response::QueryResponse;
+
+const ENDED_EARLY: &str = "the response ended before its last chunk";
+
+/// No server disconnects a client for a shorter pause.
+const RISKY_PAUSE: Duration = Duration::from_secs(3);
 
 /// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
 /// makes the server cancel the query.
@@ -22,6 +28,9 @@ pub(crate) struct ResponseStream {
     /// The fewest results that must still end. A proxy can make a truncated body look complete.
     results_due: usize,
     interrupt: Interrupt,
+    /// When the last chunk was returned, and the longest time that the caller has spent on one.
+    returned_at: Instant,
+    longest_pause: Duration,
 }
 
 type Documents = serde_json::StreamDeserializer<
@@ -61,6 +70,8 @@ impl ResponseStream {
             has_error: false,
             results_due: parse_query(query, &Parameters::new()).map_or(0, |query| query.statements.len()),
             interrupt,
+            returned_at: Instant::now(),
+            longest_pause: Duration::ZERO,
         }
     }
 
@@ -71,6 +82,19 @@ impl ResponseStream {
     }
 }
 
+/// Explains a response that ended early. `pause` is the longest time for which the shell did not read it.
+pub(super) fn cut_off(cause: &str, pause: Duration) -> RequestError {
+    let advice = match pause < RISKY_PAUSE {
+        true => "The server's log may have the reason".to_owned(),
+        false => format!(
+            "Output was blocked for {} s, and the server disconnects a client that stops reading. \
+             Redirect the output to a file",
+            pause.as_secs()
+        ),
+    };
+    RequestError::Unreachable(format!("connection lost: {cause}. The result is incomplete. {advice}").into())
+}
+
 impl Iterator for ResponseStream {
     type Item = Result<QueryResponse, RequestError>;
 
@@ -78,6 +102,7 @@ impl Iterator for ResponseStream {
         if self.is_finished {
             return None;
         }
+        self.longest_pause = self.longest_pause.max(self.returned_at.elapsed());
         match self.documents.next() {
             Some(Ok(chunk)) => {
                 self.has_error |= chunk.first_error().is_some();
@@ -88,6 +113,7 @@ impl Iterator for ResponseStream {
                         false => self.results_due.saturating_sub(1),
                     };
                 }
+                self.returned_at = Instant::now();
                 Some(Ok(chunk))
             }
             Some(Err(error)) => {
@@ -96,7 +122,8 @@ impl Iterator for ResponseStream {
                     // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
                     // changed.
                     _ if self.interrupt.is_set() => RequestError::Interrupted,
-                    Some(_) => RequestError::Unreachable(format!("connection lost: {error}").into()),
+                    Some(_) => cut_off(&std::io::Error::from(error).to_string(), self.longest_pause),
+                    None if error.is_eof() => cut_off(ENDED_EARLY, self.longest_pause),
                     None => {
                         RequestError::Unreachable(format!("invalid response from server: {error}").into())
                     }
@@ -105,8 +132,7 @@ impl Iterator for ResponseStream {
             None => {
                 self.is_finished = true;
                 if self.status == 200 && !self.has_error && self.results_due > 0 {
-                    let cause = "connection lost: the response ended before its last chunk";
-                    return Some(Err(RequestError::Unreachable(cause.into())));
+                    return Some(Err(cut_off(ENDED_EARLY, self.longest_pause)));
                 }
                 let is_rejected = self.status != 200 && !self.has_error;
                 is_rejected.then(|| {

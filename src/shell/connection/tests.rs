@@ -68,6 +68,15 @@ fn response_that_ends_between_chunks_is_an_error() {
 }
 
 #[test]
+fn response_that_is_cut_off_is_explained() {
+    let (connection, _server_thread) = server("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n{\"res");
+    let message = connection.query_buffered(&QueryRequest::default()).unwrap_err().to_string();
+    assert!(message.contains("The result is incomplete") && !message.contains("column"), "{message}");
+    let message = response_stream::cut_off("reset", Duration::from_secs(130)).to_string();
+    assert!(message.contains("blocked for 130 s"), "{message}");
+}
+
+#[test]
 fn non_json_error_body_is_reported() {
     let (connection, _server_thread) =
         server("HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\nContent-Length: 9\r\n\r\nnot here\n");
