@@ -38,6 +38,8 @@ enum Command {
     Ingest(ingest::Options),
     /// Writes the traffic of real senders, and reports CPU, memory and disk usage per sample.
     Traffic(traffic::Options),
+    /// Writes the traffic of real senders, and reports the CPU time of each query of their dashboard.
+    Dashboard(traffic::dashboard::Options),
     /// Runs a set of queries on data written by `ingest` and reports latency.
     Query(query::Options),
     /// Runs queries and writes concurrently and reports how they affect each other.
@@ -58,6 +60,7 @@ fn main() {
     let result = match Cli::parse().command {
         Command::Ingest(options) => ingest::run(&options),
         Command::Traffic(options) => traffic::run(&options),
+        Command::Dashboard(options) => traffic::dashboard::run(&options),
         Command::Query(options) => query::run(&options),
         Command::Mixed(options) => mixed::run(&options),
         Command::Hostile(options) => hostile::run(&options),

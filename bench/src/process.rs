@@ -1,6 +1,7 @@
 //! Reads the server's CPU time, memory and disk usage from /proc and the file system.
 
 use std::path::Path;
+use std::time::Duration;
 
 /// The measured process.
 pub struct Process {
@@ -54,6 +55,18 @@ impl Process {
         // SAFETY: `sysconf` only reads a system constant.
         let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
         ticks / per_second
+    }
+
+    /// Returns the same time in nanoseconds instead of clock ticks. Fails if the process has ended.
+    pub fn cpu_time(&self) -> Result<Duration, String> {
+        let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+        // SAFETY: each call writes only to the variable that it is given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(self.pid as libc::pid_t, &raw mut clock) == 0
+                && libc::clock_gettime(clock, &raw mut time) == 0
+        };
+        let time = is_read.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32));
+        time.ok_or_else(|| format!("failed to read the CPU time of process {}", self.pid))
     }
 
     /// Returns the name and CPU seconds of each thread.

@@ -13,12 +13,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::generator::Request;
+use super::load::{flush, generate, prepare, send_cycle};
 use super::workload::{Kind, Workload};
 use crate::client::Client;
 use crate::count;
-use crate::process::Process;
 use crate::report::Report;
-use crate::sender::Sender;
 use crate::target::{Dialect, Target};
 
 #[derive(Args)]
@@ -41,9 +40,6 @@ pub struct Options {
     json: bool,
 }
 
-/// As many as `ingest` has by default. A fleet's other connections stay open and idle, as they mostly are.
-const REQUESTS_IN_FLIGHT: usize = 4;
-
 /// Lets a server finish the work that it has deferred. It is shorter than the five idle seconds after which
 /// Tidemark saves a shard's cache, which continuous traffic would not cause.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -62,20 +58,10 @@ pub fn run(options: &Options) -> Result<(), String> {
 
 fn load(options: &Options, client: &mut Client) -> Result<Report, String> {
     let Options { target, workload, .. } = options;
-    let server = Process::listening_on(&target.address).ok_or_else(|| {
-        format!("found no process that listens on {}; run this as the server's user", target.address)
-    })?;
-    if target.dialect == Dialect::Influx {
-        client.query("", &format!("DROP DATABASE \"{}\"", target.database))?;
-        client.query("", &format!("CREATE DATABASE \"{}\"", target.database))?;
-    }
+    let server = prepare(target, client)?;
     let profile = workload.profile();
-    let compress = |request: Request| Request { body: profile.protocol.compress(request.body), ..request };
-    let cycles: Vec<Vec<Request>> =
-        workload.generate().map(|requests| requests.into_iter().map(compress).collect()).collect();
+    let (mut senders, cycles) = generate(target, workload);
     let requests = || cycles.iter().flatten();
-    let connections = requests().map(|request| request.connection + 1).max().unwrap_or(0);
-    let mut senders = Vec::from_iter((0..connections).map(|_| profile.protocol.sender(target)));
 
     let (mut retries, mut elapsed) = (0, Duration::ZERO);
     // Returns the server's CPU time afterwards.
@@ -104,7 +90,7 @@ fn load(options: &Options, client: &mut Client) -> Result<Report, String> {
     report.text("source_name", profile.source_name);
     report.count("cycles", u64::from(workload.cycles()));
     report.count("values", samples);
-    report.count("connections", connections as u64);
+    report.count("connections", senders.len() as u64);
     report.count("requests", requests().count() as u64);
     report.count("request_bytes", requests().map(|request| request.body.len() as u64).sum());
     report.number("seconds", elapsed.as_secs_f64());
@@ -114,35 +100,6 @@ fn load(options: &Options, client: &mut Client) -> Result<Report, String> {
     report.memory_and_disk(Some(&server), target.data_dir.as_deref(), samples);
     report.count("retries", retries);
     Ok(report)
-}
-
-/// Sends each request on its connection, in order, and returns the number of retries.
-fn send_cycle(senders: &mut [Sender], requests: &[Request]) -> Result<u64, String> {
-    let per_thread = senders.len().div_ceil(REQUESTS_IN_FLIGHT);
-    let send_share = |first: usize, senders: &mut [Sender]| {
-        let (own, mut retries) = (first..first + senders.len(), 0);
-        for request in requests.iter().filter(|request| own.contains(&request.connection)) {
-            senders[request.connection - first].send(&request.body, &mut retries)?;
-        }
-        Ok::<u64, String>(retries)
-    };
-    std::thread::scope(|scope| {
-        let shares = senders.chunks_mut(per_thread).enumerate();
-        let threads: Vec<_> =
-            shares.map(|(at, senders)| scope.spawn(move || send_share(at * per_thread, senders))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a sender panicked")).sum()
-    })
-}
-
-/// Makes VictoriaMetrics process the samples that it has acknowledged but only buffered.
-fn flush(target: &Target, client: &mut Client) -> Result<(), String> {
-    if target.dialect == Dialect::Victoria {
-        let response = client.get("/internal/force_flush")?;
-        if response.status != 200 {
-            return Err(format!("flushing failed with status {}", response.describe()));
-        }
-    }
-    Ok(())
 }
 
 /// Counts the samples of all series and fields.

@@ -4,6 +4,7 @@
 //! application. Every sample carries all of its labels. A replaced pod has new labels, and so new series.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::generator::{Generator, MILLISECOND_NS, Request, SHARED_CONNECTIONS};
 use super::signal::{Group, Shape, Signal, ZERO, metrics};
@@ -304,6 +305,20 @@ fn pod(place: usize, random: &mut Random) -> ScrapeTarget {
     target.add_families(&CADVISOR, &cadvisor, random);
     target.add_families(&APPLICATION, &own, random);
     target
+}
+
+/// Returns a body with one sample of `metric` for each of these short-lived pods.
+pub fn batch_jobs(metric: &str, jobs: Range<usize>, time_ns: i64) -> Vec<u8> {
+    let random = &mut Random(0);
+    let (mut target, mut queues) = (ScrapeTarget::new(random), Queues::default());
+    for job in jobs {
+        target.add(metric, &[("namespace", "batch"), ("pod", &format!("job-{job}"))], &[], ZERO, random);
+    }
+    for series in &target.series {
+        queues.push(series, time_ns / MILLISECOND_NS, 1.0);
+    }
+    // Concatenated messages are one message with all of their series.
+    queues.finish().into_iter().flat_map(|request| request.body).collect()
 }
 
 pub struct Cluster {

@@ -148,6 +148,7 @@ fn default_sizes_are_those_in_the_guide() {
     check(Kind::Telegraf, 166, 1_000, 15);
     check(Kind::Iot, 3, 100_000, 10);
     check(Kind::Logs, 500, 100, 60);
+    check(Kind::Graphite, 200, 250, 8);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::ops::Range;
 use clap::{Args, ValueEnum};
 
 use super::generator::{Generator, Protocol, Request, SECOND_NS};
-use super::{iot, logs, prometheus, telegraf};
+use super::{graphite, iot, logs, prometheus, telegraf};
 use crate::workload::Random;
 
 #[derive(Args, Clone)]
@@ -39,6 +39,8 @@ pub enum Kind {
     Iot,
     /// Log events with string fields, which VictoriaMetrics cannot store.
     Logs,
+    /// Dotted paths without tags, each of which is a measurement.
+    Graphite,
 }
 
 /// The constants of a kind of workload.
@@ -47,7 +49,7 @@ pub struct Profile {
     pub interval_seconds: i64,
     /// What the workload has many of, in the plural.
     pub source_name: &'static str,
-    /// The number of sources at scale 1. With `cycles`, it yields two to three million samples.
+    /// The number of sources at scale 1. With `cycles`, it yields up to three million samples.
     sources: u32,
     cycles: u32,
 }
@@ -64,6 +66,7 @@ impl Workload {
             Kind::Telegraf => (Protocol::GzipLines, telegraf::INTERVAL_SECONDS, "agents", 1_000, 15),
             Kind::Iot => (Protocol::Lines, iot::INTERVAL_SECONDS, "devices", 100_000, 10),
             Kind::Logs => (Protocol::GzipLines, logs::INTERVAL_SECONDS, "hosts", 100, 60),
+            Kind::Graphite => (Protocol::Lines, graphite::INTERVAL_SECONDS, "hosts", 250, 8),
         };
         Profile { protocol, interval_seconds, source_name, sources, cycles }
     }
@@ -104,6 +107,7 @@ impl Workload {
             Kind::Telegraf => Box::new(telegraf::Fleet::new(sources, random)),
             Kind::Iot => Box::new(iot::Devices::new(sources, random)),
             Kind::Logs => Box::new(logs::Events::new(sources, random)),
+            Kind::Graphite => Box::new(graphite::Timers::new(sources, random)),
         }
     }
 }
