@@ -129,6 +129,12 @@ impl Connections {
         idle
     }
 
+    /// Returns whether a response that [holds memory](Cancellation::mark_holding_memory) is not being read.
+    pub fn has_paused_reader(&self) -> bool {
+        let open = self.0.open_connections.borrow();
+        open.values().any(|it| it.holds_memory.get() && !it.download.paused().is_zero())
+    }
+
     /// Closes the connections whose response [holds memory](Cancellation::mark_holding_memory) and whose
     /// client has stopped reading. Call it with each tick while other requests starve for that memory.
     pub fn close_stalled(&self) {

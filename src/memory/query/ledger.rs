@@ -56,6 +56,8 @@ pub(super) struct Ledger {
     /// How many waiters have been admitted from each queue.
     admitted: [u64; 3],
     pub refusals: UnqueuedRefusals,
+    /// What large queries held when they were found to be paused. It is 0 unless large queries wait.
+    paused_bytes: u64,
 }
 
 impl Ledger {
@@ -113,6 +115,8 @@ impl Ledger {
             (_, Class::Small) if within(small, 2) => true,
             // Any query within its limit can run beside a few others.
             (_, Class::Large) if within(grown - new.bytes, 4) => true,
+            // Paused queries need no room to grow, so one more can run beside them.
+            (_, Class::Large) if (1..=self.paused_bytes).contains(&(large - new.bytes)) => true,
             (Urgency::Admitted, _) => within(total, 13),
             (_, Class::Small) => within(total, 12) && (within(small, 4) || self.waiting(Class::Large) == 0),
             (_, Class::Large) => within(large, 10) && within(total, 12),
@@ -127,6 +131,12 @@ impl Ledger {
         }
     }
 
+    /// Treats the running large queries as paused, until their queue is empty.
+    pub(super) fn lend_headroom(&mut self) {
+        self.paused_bytes = self.held[Class::Large as usize];
+        self.admit_waiters();
+    }
+
     fn admit_waiters(&mut self) {
         for class in [Class::Large, Class::Small, Class::Initial] {
             while let Some((ticket, bytes)) = self.first_waiter(class)
@@ -137,6 +147,9 @@ impl Ledger {
                 self.queues[class as usize].leave(ticket);
                 self.admitted[class as usize] += 1;
             }
+        }
+        if self.waiting(Class::Large) == 0 {
+            self.paused_bytes = 0;
         }
     }
 

@@ -8,6 +8,9 @@ use super::ledger::{Class, UnqueuedRefusals};
 /// How long queries must make no progress. A waiting statement fails after three times as long.
 const PATIENCE_MS: u64 = 10_000;
 
+/// How long large queries wait before they get the room that is kept for a paused one to grow.
+const LENDING_DELAY_MS: u64 = 1_000;
+
 /// The first and the last time at which work lacked memory. It spans gaps shorter than [`PATIENCE_MS`],
 /// because clients and other nodes give up and retry.
 #[derive(Default)]
@@ -54,6 +57,15 @@ impl StarvationWatch {
         }
         is_starved
     }
+
+    /// If the queue of large queries stands still, lets them take turns in the room that is kept for running
+    /// queries to grow. Call it after [`is_starved`](Self::is_starved) while the reader of a query pauses.
+    pub fn lend_headroom(&self) {
+        let (_, Shortage(shortage)) = self.queues[Class::Large as usize];
+        if shortage.is_some_and(|(first_ms, last_ms)| last_ms >= first_ms + LENDING_DELAY_MS) {
+            self.pool.ledger().lend_headroom();
+        }
+    }
 }
 
 #[cfg(test)]
@@ -87,6 +99,20 @@ mod tests {
         assert!(watch.is_starved(20_000));
         drop(waiters);
         assert!(!watch.is_starved(21_000));
+    }
+
+    #[test]
+    fn panels_take_turns_beside_a_paused_export() {
+        let pool = QueryPool::new(2, 10 * MIB);
+        let (mut watch, _export) = (StarvationWatch::new(&pool), block_on(pool.admit(10 * MIB, 0)));
+        let mut panels = [1, 2, 3].map(|arrived_ns| Box::pin(pool.admit(MIB, arrived_ns)));
+        for now_ms in [0, LENDING_DELAY_MS] {
+            assert!(panels.iter_mut().all(|panel| block_on(poll_once(panel)).is_none()));
+            assert!(!watch.is_starved(now_ms));
+            watch.lend_headroom();
+        }
+        assert!(panels.iter_mut().all(|panel| block_on(poll_once(panel)).is_some()));
+        assert!(block_on(poll_once(pool.admit(MIB, 4))).is_none(), "the export has its headroom back");
     }
 
     #[test]

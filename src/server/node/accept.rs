@@ -116,6 +116,9 @@ pub(crate) fn start_listening(
             if queries.is_starved(cores.runtime().monotonic_ns() / 1_000_000) {
                 connections.close_stalled();
             }
+            if connections.has_paused_reader() {
+                queries.lend_headroom();
+            }
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });

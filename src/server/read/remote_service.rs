@@ -120,6 +120,7 @@ impl FanOut {
                 );
                 return None;
             }
+            queries.lend_headroom();
         }
     }
 
