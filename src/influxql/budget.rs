@@ -13,13 +13,27 @@ pub struct MemoryBudget {
     /// The compiled regexes of the current statement, and of the largest one. Statements run one at a time.
     regex_bytes: usize,
     regex_bytes_peak: usize,
+    /// See [`MemoryBudget::with_automata`].
+    pub(crate) needs_automata: bool,
 }
 
 impl MemoryBudget {
     pub const UNLIMITED: Self = Self::new(usize::MAX, 0);
 
     pub const fn new(bytes_max: usize, name_bytes: usize) -> Self {
-        Self { bytes_max, name_bytes, tree_bytes: 0, regex_bytes: 0, regex_bytes_peak: 0 }
+        Self {
+            bytes_max,
+            name_bytes,
+            tree_bytes: 0,
+            regex_bytes: 0,
+            regex_bytes_peak: 0,
+            needs_automata: false,
+        }
+    }
+
+    /// Sets whether a regex must fit as a whole automaton, because a node of release 0.2.0 may compile it.
+    pub const fn with_automata(self, needs_automata: bool) -> Self {
+        Self { needs_automata, ..self }
     }
 
     /// Returns the memory that the query holds on the core that received it.

@@ -10,11 +10,9 @@
 //!
 //! Common syntax errors are reported with Go's messages.
 
-use std::collections::HashSet;
-
-use regex_automata::meta;
-use regex_automata::util::syntax;
 use regex_syntax::ast::ErrorKind;
+pub use tidemark_pattern::Pattern;
+use tidemark_pattern::{Error, Limits};
 
 use super::ParseError;
 use super::ast::Regex;
@@ -23,35 +21,11 @@ use super::budget::MemoryBudget;
 /// Compiled size limit for a short pattern. Go's repetition limit keeps realistic patterns far below it.
 const REGEX_BYTES_MAX: usize = 1 << 20;
 /// A long pattern's compiled size limit is this many bytes per byte of pattern text, up to
-/// `LONG_REGEX_BYTES_MAX`.
+/// [`Limits::MAX`].
 const COMPILED_BYTES_PER_PATTERN_BYTE: usize = 250;
-const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 
-/// The compiler's peak memory, as a multiple of the compiled size limit.
-const COMPILER_OVERHEAD: usize = 6;
-/// The memory of a small compiled pattern besides its automata, including its search cache.
-const REGEX_BASE_BYTES: usize = 8 << 10;
 /// The memory of one alternative in a list of literals, besides its text.
 const LITERAL_BYTES: usize = 96;
-
-/// A compiled regular expression.
-#[derive(Debug)]
-pub enum Pattern {
-    /// A pattern that only matches a fixed set of complete strings.
-    Literals(HashSet<Vec<u8>>),
-    Regex(meta::Regex),
-}
-
-impl Pattern {
-    /// Returns whether the pattern matches anywhere in `text`.
-    #[inline]
-    pub fn is_match(&self, text: &[u8]) -> bool {
-        match self {
-            Self::Literals(literals) => literals.contains(text),
-            Self::Regex(regex) => regex.is_match(text),
-        }
-    }
-}
 
 impl Regex {
     /// Returns the pattern in the `regex` crate's syntax. This form is compiled and sent in scan requests.
@@ -86,55 +60,22 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
     if 2 * literal_bytes + 16 * pattern.len() > budget.free() {
         return Err(budget.exceed());
     }
-    if let Some(literals) = parse_literals(pattern) {
-        budget.charge_regex(literal_bytes);
-        return Ok(Pattern::Literals(literals.into_iter().map(String::into_bytes).collect()));
-    }
-    let translated = translate(pattern);
-    let free = budget.free().checked_sub(syntax_bytes(&translated)).ok_or_else(|| budget.exceed())?;
-    let affordable = free / COMPILER_OVERHEAD;
-    let bytes_max =
-        (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
-    // The engine gives its copies the same cache.
-    let cache_bytes = ((128 << 10) + 64 * translated.len()).min(2 << 20);
-    // Matches what `regex::bytes::Regex` does. That type does not report its size.
-    let config = meta::Config::new()
-        .utf8_empty(false)
-        // A full DFA takes far longer to build than it saves over the lazy one.
-        .dfa(false)
-        .nfa_size_limit(Some(bytes_max.min(affordable)))
-        .hybrid_cache_capacity(cache_bytes);
-    match meta::Builder::new().configure(config).syntax(syntax::Config::new().utf8(false)).build(&translated)
-    {
-        Ok(regex) => {
-            // Only a pattern with many choices has enough states to fill its cache.
-            let is_complex = translated.contains('{') || translated.matches(['.', '[', '(']).count() > 8;
-            budget.charge_regex(
-                REGEX_BASE_BYTES + regex.memory_usage() + usize::from(is_complex) * cache_bytes,
-            );
-            Ok(Pattern::Regex(regex))
+    let automaton_bytes =
+        (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, Limits::MAX.automaton_bytes);
+    let limits = Limits { automaton_bytes, memory_bytes: budget.free() };
+    // A scan gets these literals as one comparison each.
+    let is_expanded = parse_literals(pattern).is_some();
+    let compile = if budget.needs_automata && !is_expanded { Pattern::as_automaton } else { Pattern::new };
+    let message = match compile(&translate(pattern), limits) {
+        Ok(compiled) => {
+            budget.charge_regex(compiled.memory_bytes().max(if is_expanded { literal_bytes } else { 0 }));
+            return Ok(compiled);
         }
-        Err(error) if error.size_limit().is_some() && affordable < bytes_max => Err(budget.exceed()),
-        Err(error) => {
-            Err(ParseError::untruncated(format!("error parsing regexp: {}", error_message(pattern, &error))))
-        }
-    }
-}
-
-/// Returns an upper bound on the memory of a translated pattern's syntax trees, which no size limit covers.
-fn syntax_bytes(pattern: &str) -> usize {
-    /// A Unicode class, or a class after case folding, can have thousands of ranges.
-    const CLASS_BYTES: usize = 48 << 10;
-    let may_fold_case = pattern.split("(?").skip(1).any(|flags| !flags.starts_with([':', '-']));
-    let has_classes = pattern.contains('[');
-    let mut previous = 0;
-    let bytes = pattern.bytes().map(|byte| match (std::mem::replace(&mut previous, byte), byte) {
-        (b'\\', b'p' | b'P') => CLASS_BYTES,
-        (b'-', b'\\' | 0x80..) | (b'[' | b':', b'^') if may_fold_case => CLASS_BYTES,
-        _ if has_classes || may_fold_case || byte.is_ascii_punctuation() => 512,
-        _ => 128,
-    });
-    bytes.sum()
+        Err(Error::OutOfMemory) => return Err(budget.exceed()),
+        Err(Error::TooLarge) => format!("expression too large: `{pattern}`"),
+        Err(Error::Syntax(error)) => error_message(pattern, &error),
+    };
+    Err(ParseError::untruncated(format!("error parsing regexp: {message}")))
 }
 
 fn parse_literals(pattern: &str) -> Option<Vec<String>> {
@@ -181,7 +122,7 @@ fn translate(pattern: &str) -> String {
                     ('Q', false) => {
                         let quoted = &tail[1..];
                         let end = quoted.find("\\E").unwrap_or(quoted.len());
-                        out.push_str(&regex::escape(&quoted[..end]));
+                        out.push_str(&regex_syntax::escape(&quoted[..end]));
                         consumed += end + if end < quoted.len() { 2 } else { 0 };
                     }
                     ('d', _) => out.push_str("[0-9]"),
@@ -249,11 +190,11 @@ fn is_repetition(text: &str) -> bool {
 }
 
 /// Returns Go's message for common syntax errors, and the `regex` crate's message otherwise.
-fn error_message(pattern: &str, error: &meta::BuildError) -> String {
-    let kind = match error.syntax_error() {
-        Some(regex_syntax::Error::Parse(error)) => error.kind(),
-        Some(regex_syntax::Error::Translate(error)) => return format!("{}: `{pattern}`", error.kind()),
-        _ => return format!("expression too large: `{pattern}`"),
+fn error_message(pattern: &str, error: &regex_syntax::Error) -> String {
+    let kind = match error {
+        regex_syntax::Error::Parse(error) => error.kind(),
+        regex_syntax::Error::Translate(error) => return format!("{}: `{pattern}`", error.kind()),
+        _ => return error.to_string(),
     };
     let go_message = match kind {
         ErrorKind::ClassUnclosed => {
@@ -338,6 +279,17 @@ mod tests {
             let regex = compile(&pattern).unwrap_or_else(|error| panic!("{error}"));
             assert!(regex.is_match(b"server-999.example.org") && !regex.is_match(b"server-1000"));
         }
+    }
+
+    #[test]
+    fn long_list_fits_unless_a_node_needs_its_automaton() {
+        let list = Vec::from_iter((0..2_000).map(|at| format!("server-{at}"))).join("|");
+        let fits = |pattern: String, needs_automata| {
+            compile_within(&pattern, &mut MemoryBudget::new(1 << 20, 0).with_automata(needs_automata)).is_ok()
+        };
+        assert!(fits(format!("({list})$"), false));
+        assert!(!fits(format!("({list})$"), true));
+        assert!(fits(format!("^({list})$"), true));
     }
 
     #[test]

@@ -52,6 +52,8 @@ pub enum Feature {
     CompressedBatches,
     /// Schema queries for one page of a listing.
     ListingPages,
+    /// Regexes with a list of alternatives that is too long for an automaton.
+    LongRegexLists,
     /// TSM files of format 3.
     ExtendedFiles,
     /// The RPC that carries many scans or schema queries.
@@ -83,7 +85,11 @@ impl Feature {
             | Self::Rewinds
             | Self::SnapshotPieces
             | Self::WrongClockReports => 5,
-            Self::CompressedBatches | Self::ListingPages | Self::ExtendedFiles | Self::ReadBatches => 6,
+            Self::CompressedBatches
+            | Self::ListingPages
+            | Self::LongRegexLists
+            | Self::ExtendedFiles
+            | Self::ReadBatches => 6,
         }
     }
 }

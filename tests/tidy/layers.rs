@@ -95,13 +95,14 @@ fn lower_crates_use_only_the_listed_ones() {
             assert!(allowed.contains(&used), "{path} must not depend on tidemark-{used}");
         }
     };
-    for leaf in ["src/calendar", "src/cli", "src/memory", "src/model", "src/ring", "src/trust"] {
+    for leaf in ["src/calendar", "src/cli", "src/memory", "src/model", "src/pattern", "src/ring", "src/trust"]
+    {
         check(leaf, &[]);
     }
-    check("engine", &["calendar", "memory", "model", "ring"]);
+    check("engine", &["calendar", "memory", "model", "pattern", "ring"]);
     check("net", &["memory", "ring"]);
     // None of these reaches the storage engine.
-    check("src/influxql", &["calendar"]);
+    check("src/influxql", &["calendar", "pattern"]);
     check("src/line_protocol", &["model"]);
     check("src/client", &["trust"]);
     check("src/shell", &["cli", "client", "influxql", "line-protocol", "trust"]);

@@ -9,14 +9,12 @@ use std::sync::Arc;
 
 use tidemark_model::series_key;
 use tidemark_model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
+use tidemark_pattern::Limits;
 
 use crate::data::binary::BinaryCodec;
 use crate::data::{SharedPattern, TagFilter};
 use crate::error::{Error, Result};
 use crate::task::YieldBudget;
-
-/// Size limit of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 10 << 20;
 
 pub(crate) const MEASUREMENT: &[u8] = TagFilter::MEASUREMENT;
 
@@ -196,14 +194,10 @@ impl TagMatcher {
     }
 }
 
-pub(crate) type CompiledPattern = regex::bytes::Regex;
+pub(crate) type CompiledPattern = tidemark_pattern::Pattern;
 
 pub(crate) fn compile_pattern(pattern: &str) -> Result<CompiledPattern> {
-    regex::bytes::RegexBuilder::new(pattern)
-        .size_limit(REGEX_BYTES_MAX)
-        // The request that sent the pattern is charged for a cache of this size.
-        .dfa_size_limit(((128 << 10) + 64 * pattern.len()).min(2 << 20))
-        .build()
+    CompiledPattern::new(pattern, Limits::MAX)
         .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }
 

@@ -7,6 +7,7 @@
 
 use tidemark_influxql::{MemoryBudget, Parameter, ParseError, Query, bounded_name, parse_query_within};
 use tidemark_memory::Reservation;
+use tidemark_meta::Feature;
 use tidemark_runtime::PlainError;
 
 use super::memory::{grow_query, query_claim, query_too_large};
@@ -41,6 +42,12 @@ pub(super) struct ParsedQuery {
 }
 
 impl Http {
+    /// Returns a budget that admits only the regexes that every node can compile.
+    pub(super) fn parse_budget(&self, bytes_max: u64, name_bytes: usize) -> MemoryBudget {
+        let needs_automata = !self.cores.view().current().supports(Feature::LongRegexLists);
+        MemoryBudget::new(bytes_max as usize, name_bytes).with_automata(needs_automata)
+    }
+
     /// Parses `text`, and grows `memory` by what the statements hold once they are resolved.
     pub(super) async fn parse_statements(
         &self,
@@ -51,7 +58,7 @@ impl Http {
     ) -> Result<ParsedQuery, ApiError> {
         let json = parameters.get("params");
         let name_bytes = bounded_name(parameters.get("db")).len() + bounded_name(parameters.get("rp")).len();
-        let budget = |bytes_max: u64| MemoryBudget::new(bytes_max as usize, name_bytes);
+        let budget = |bytes_max: u64| self.parse_budget(bytes_max, name_bytes);
         let base_bytes = memory.bytes() + 2 * head.parameters.allocated_bytes();
         let mut is_large = text.len() + json.len() > INLINE_PARSE_BYTES_MAX;
         loop {

@@ -121,3 +121,25 @@ fn limit_on_regexes_does_not_shrink_as_cores_are_added() {
     let query = format!("SELECT v FROM m WHERE {}", ["h =~ /a{2}/"; 14].join(" OR "));
     assert!(client.query("db", &query).contains(",7]]"));
 }
+
+#[test]
+fn list_of_5000_hosts_is_matched_with_any_anchors() {
+    let (_node, client) = start("");
+    let host = |at| format!("ip-10-{at}.eu-west-1.compute.internal");
+    let names = [host(7), host(8) + ":80", format!("a.{}", host(9)), host(5_000)];
+    let line = |(name, value)| format!("m,host={name} s=\"{name}\",v={value} 1\n");
+    assert_eq!(
+        client.write("db=db", &String::from_iter(names.iter().zip([1, 2, 4, 8]).map(line))).status,
+        204
+    );
+    let all = format!("({})", Vec::from_iter((0..5_000).map(host)).join("|").replace('.', r"\."));
+    let check = |statement: &str, expected: &str| {
+        let form = format!("q={}", statement.replace("ALL", &all));
+        let reply = client.request("POST", "/query?db=db&epoch=s", &[FORM], form.as_bytes());
+        assert!(reply.body.contains(expected), "{statement}: {:.200}", reply.body);
+    };
+    check("SELECT sum(v) FROM m WHERE host =~ /ALL$/", "[0,5]");
+    check("SELECT sum(v) FROM m WHERE host !~ /ALL/", "[0,8]");
+    check(r"SELECT sum(v) FROM m WHERE s =~ /^ALL:\d*$/", "[0,2]");
+    check("DELETE FROM m WHERE host =~ /^ALL/%3B SELECT sum(v) FROM m", "[0,12]");
+}

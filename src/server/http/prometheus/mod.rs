@@ -118,7 +118,7 @@ impl Http {
         cancellation.mark_holding_memory();
         // As for InfluxQL, the statement is charged when its size is known, and is dropped during a wait.
         let (statement, name_matchers) = loop {
-            let mut budget = MemoryBudget::new(self.pools.allowance as usize, 0);
+            let mut budget = self.parse_budget(self.pools.allowance, 0);
             let translated = translate(&message, database, policy, &mut budget);
             let translated = translated
                 .map_err(|error| if budget.is_exceeded() { query_too_large(&memory) } else { error })?;
