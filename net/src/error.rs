@@ -21,6 +21,8 @@ pub enum Error {
     StalledReader(&'static str),
     /// A body exceeds the size limit, before or after decompression.
     TooLarge { bytes_max: u64 },
+    /// A request needs more than the `limit` bytes of memory that one may have.
+    ExceedsMemory { limit: u64 },
     /// The memory pool for request bodies is full, and the peer may try again. `requested` is the total size
     /// that the body needs and `limit` is the pool's capacity, both in bytes.
     PoolFull { requested: u64, limit: u64 },
@@ -37,6 +39,7 @@ impl fmt::Display for Error {
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::StalledReader(cause) => write!(f, "the client stopped reading: {cause}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
+            Self::ExceedsMemory { limit } => write!(f, "the request needs more than {limit} bytes of memory"),
             Self::PoolFull { requested, limit } => {
                 // The client library parses this message in `src/client/error_kind.rs`.
                 write!(f, "request buffer pool is full: need {requested} bytes, limit {limit} bytes")
@@ -59,7 +62,7 @@ impl From<tidemark_memory::Error> for Error {
         use tidemark_memory::Error::{Full, QueryTooLarge, TooLarge};
         match error {
             Full { requested, limit, .. } => Self::PoolFull { requested, limit },
-            TooLarge { limit, .. } | QueryTooLarge { limit, .. } => Self::TooLarge { bytes_max: limit },
+            TooLarge { limit, .. } | QueryTooLarge { limit, .. } => Self::ExceedsMemory { limit },
         }
     }
 }

@@ -6,6 +6,7 @@ use super::ParseError;
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryBudget {
     bytes_max: usize,
+    compiler_bytes_max: usize,
     /// The length of the default database and retention policy, which resolving copies into each source.
     pub(crate) name_bytes: usize,
     /// The syntax tree and its resolved copy.
@@ -23,6 +24,7 @@ impl MemoryBudget {
     pub const fn new(bytes_max: usize, name_bytes: usize) -> Self {
         Self {
             bytes_max,
+            compiler_bytes_max: bytes_max,
             name_bytes,
             tree_bytes: 0,
             regex_bytes: 0,
@@ -34,6 +36,16 @@ impl MemoryBudget {
     /// Sets whether a regex must fit as a whole automaton, because a node of release 0.2.0 may compile it.
     pub const fn with_automata(self, needs_automata: bool) -> Self {
         Self { needs_automata, ..self }
+    }
+
+    /// Limits the memory for compiling one regex, which every core may be doing at the same time.
+    pub const fn with_compiler_limit(self, compiler_bytes_max: usize) -> Self {
+        Self { compiler_bytes_max, ..self }
+    }
+
+    /// Returns the limit in bytes, or the compiler's if that was exceeded.
+    pub fn limit(&self) -> u64 {
+        self.bytes_max as u64
     }
 
     /// Returns the memory that the query holds on the core that received it.
@@ -58,6 +70,18 @@ impl MemoryBudget {
 
     pub(crate) fn free(&self) -> usize {
         self.bytes_max.saturating_sub(self.tree_bytes).saturating_sub(self.regex_bytes)
+    }
+
+    pub(crate) fn free_for_compiler(&self) -> usize {
+        self.free().min(self.compiler_bytes_max)
+    }
+
+    /// Like [`exceed`](Self::exceed), for a regex that needs more than is free for the compiler.
+    pub(crate) fn exceed_in_compiler(&mut self) -> ParseError {
+        if self.compiler_bytes_max < self.free() {
+            self.bytes_max = self.compiler_bytes_max;
+        }
+        self.exceed()
     }
 
     pub(crate) fn charge_regex(&mut self, bytes: usize) {

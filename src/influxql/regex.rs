@@ -62,7 +62,7 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
     }
     let automaton_bytes =
         (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, Limits::MAX.automaton_bytes);
-    let limits = Limits { automaton_bytes, memory_bytes: budget.free() };
+    let limits = Limits { automaton_bytes, memory_bytes: budget.free_for_compiler() };
     // A scan gets these literals as one comparison each.
     let is_expanded = parse_literals(pattern).is_some();
     let compile = if budget.needs_automata && !is_expanded { Pattern::as_automaton } else { Pattern::new };
@@ -71,7 +71,7 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
             budget.charge_regex(compiled.memory_bytes().max(if is_expanded { literal_bytes } else { 0 }));
             return Ok(compiled);
         }
-        Err(Error::OutOfMemory) => return Err(budget.exceed()),
+        Err(Error::OutOfMemory) => return Err(budget.exceed_in_compiler()),
         Err(Error::TooLarge) => format!("expression too large: `{pattern}`"),
         Err(Error::Syntax(error)) => error_message(pattern, &error),
     };

@@ -14,6 +14,9 @@
 //! outgrow their claims and block each other, one of them fails.
 //!
 //! Requests that hold no memory yet start in FIFO order, after those that do.
+//!
+//! A request that needs more than the pool's *allowance* first gets all of that, which only one request at a
+//! time can. It takes the rest from the node's [`Overdraft`].
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -23,6 +26,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use crate::error::{Error, Result};
+use crate::overdraft::Overdraft;
 use crate::queue::{Ticket, WaitQueue};
 use crate::reservation::{Account, Reservation};
 
@@ -46,8 +50,13 @@ pub struct Pool(Rc<Inner>);
 struct Inner {
     name: &'static str,
     limit: u64,
-    /// The maximum size of one reservation.
+    /// The most that one reservation may take from this pool.
     allowance: u64,
+    overdraft: Overdraft,
+    /// This pool's part of the overdraft. It is returned once `oversized` is 0.
+    drawn: RefCell<Option<Reservation<Overdraft>>>,
+    /// The bytes by which reservations exceed the allowance.
+    oversized: Cell<u64>,
     /// Any claim fits while the other reservations hold at most this much.
     slack: u64,
     /// The room that is left for others beside a *large* reservation: one that would leave them less.
@@ -82,12 +91,19 @@ impl Pool {
     /// Creates a pool whose waits time out. One request may hold `allowance` bytes. If that exceeds `limit`,
     /// such a request proceeds while the others hold at most an eighth of the pool. They can still use a
     /// third of it, so that a slow upload does not block them.
-    pub fn for_requests(name: &'static str, limit: u64, allowance: u64, timer: Timer) -> Self {
+    pub fn for_requests(
+        name: &'static str,
+        limit: u64,
+        allowance: u64,
+        overdraft: Overdraft,
+        timer: Timer,
+    ) -> Self {
         let (slack, side_room) = (limit / 8, if allowance > limit { limit / 3 } else { 0 });
         Self(Rc::new(Inner {
             name,
             limit,
             allowance,
+            overdraft,
             slack,
             side_room,
             timer: Some(timer),
@@ -95,9 +111,10 @@ impl Pool {
         }))
     }
 
-    /// Returns whether requests are waiting, and none has been served for an interval.
+    /// Returns whether requests are waiting, and none has been served for an interval, or if they wait on
+    /// other cores for this pool's part of the overdraft.
     pub fn is_stalled(&self) -> bool {
-        self.0.is_stalled.get()
+        self.0.is_stalled.get() || self.drawn_bytes() > 0 && self.0.overdraft.has_waiters()
     }
 
     #[inline]
@@ -105,7 +122,16 @@ impl Pool {
         self.0.limit
     }
 
-    /// Returns the maximum size of one reservation.
+    /// Returns the maximum size of one reservation, with the whole overdraft.
+    pub fn request_limit(&self) -> u64 {
+        self.0.allowance + self.0.overdraft.size()
+    }
+
+    fn drawn_bytes(&self) -> u64 {
+        self.0.drawn.borrow().as_ref().map_or(0, Reservation::bytes)
+    }
+
+    /// Returns the most that one reservation may take from this pool.
     pub fn allowance(&self) -> u64 {
         self.0.allowance
     }
@@ -189,8 +215,10 @@ impl Pool {
 
     #[cold]
     fn fits_beside_large(&self, others: u64, claim: u64) -> bool {
+        let overdrawn = self.0.oversized.get().min(self.drawn_bytes());
+        let total = others.saturating_sub(overdrawn).saturating_add(claim);
         let large = self.0.large.get().min(self.0.allowance);
-        others.saturating_sub(large).saturating_add(claim) < self.0.side_room
+        overdrawn > 0 && total <= self.0.limit || total.saturating_sub(large).max(claim) < self.0.side_room
     }
 
     /// Replaces a reservation's `old` size with `new`.
@@ -204,15 +232,48 @@ impl Pool {
             let if_large = |size: u64| if size > ordinary_max { size } else { 0 };
             pool.large.set(pool.large.get() - if_large(old) + if_large(new));
         }
+        if old.max(new) > pool.allowance {
+            self.count_oversized(old, new);
+        }
         if new < old && self.has_waiters() {
             self.wake_waiters();
         }
     }
 
+    #[cold]
+    fn count_oversized(&self, old: u64, new: u64) {
+        let excess = |size: u64| size.saturating_sub(self.0.allowance);
+        self.0.oversized.update(|bytes| bytes - excess(old) + excess(new));
+        if self.0.oversized.get() == 0 {
+            self.0.drawn.take();
+        }
+    }
+
+    /// Draws at least `needed` bytes from the overdraft, and `claimed` if it has none yet. Returns false if
+    /// other cores keep them.
+    async fn draw(&self, needed: u64, claimed: u64) -> bool {
+        if let Some(drawn) = &mut *self.0.drawn.borrow_mut() {
+            return drawn.grow(needed.saturating_sub(drawn.bytes())).is_ok();
+        }
+        let granted = async {
+            let drawn = self.0.overdraft.reserve(claimed).await;
+            self.0.drawn.replace(Some(drawn));
+            true
+        };
+        let timed_out = async {
+            let Some(timer) = &self.0.timer else { return false };
+            for _ in 0..WAIT_INTERVALS_MAX {
+                timer().await;
+            }
+            false
+        };
+        futures_lite::future::or(granted, timed_out).await
+    }
+
     /// Returns the error for a reservation that cannot grow to `requested` bytes.
     #[cold]
     fn refusal(&self, requested: u64) -> Error {
-        let (pool, limit) = (self.0.name, self.allowance());
+        let (pool, limit) = (self.0.name, self.request_limit());
         match requested > limit {
             true => Error::TooLarge { pool, requested, limit },
             false => Error::Full { pool, requested, limit },
@@ -312,25 +373,47 @@ impl Drop for Waiter<'_> {
 impl Reservation<Pool> {
     /// Returns the maximum size of this reservation.
     pub fn limit(&self) -> u64 {
-        self.account.allowance()
+        self.account.request_limit()
     }
 
     /// Grows to at least `total` bytes, waiting until `claim` bytes would fit. Fails with [`Error::TooLarge`]
-    /// if `total` exceeds the allowance, and with [`Error::Full`] after a timeout or to end a deadlock.
+    /// if `total` exceeds the limit, and with [`Error::Full`] after a timeout or to end a deadlock.
     pub async fn grow_to(&mut self, total: u64, claim: u64) -> Result<()> {
         if self.try_grow_to(total, claim) {
             return Ok(());
         }
         let claim = claim.max(total);
+        if total > self.account.allowance() {
+            return Box::pin(self.overdraw(total, claim)).await;
+        }
         let order = self.order(claim);
         Box::pin(self.wait(total, claim, order)).await
     }
 
-    /// Like [`grow_to`](Self::grow_to), but returns `false` instead of waiting or failing.
+    /// Grows beyond the allowance. After a failure, the reservation may have grown to the allowance.
+    async fn overdraw(&mut self, total: u64, claim: u64) -> Result<()> {
+        let (allowance, limit) = (self.account.allowance(), self.limit());
+        if total > limit {
+            return Err(self.account.refusal(total));
+        }
+        if !self.try_grow_to(allowance, claim) {
+            self.wait(allowance, claim, self.order(claim)).await?;
+        }
+        if !self.account.draw(total - allowance, claim.min(limit) - allowance).await {
+            return Err(self.account.refusal(total));
+        }
+        self.set(total);
+        Ok(())
+    }
+
+    /// Like [`grow_to`](Self::grow_to), but returns `false` instead of waiting, overdrawing or failing.
     pub fn try_grow_to(&mut self, total: u64, claim: u64) -> bool {
         let claim = claim.max(total);
         let may_start = self.order(claim) == Order::FirstFit || !self.account.has_waiters();
-        if total > self.bytes && total <= self.limit() && may_start && self.account.fits(self.others(), claim)
+        if total > self.bytes
+            && total <= self.account.allowance()
+            && may_start
+            && self.account.fits(self.others(), claim)
         {
             self.set(total);
         }
@@ -352,7 +435,7 @@ impl Reservation<Pool> {
     }
 
     async fn wait(&mut self, total: u64, claim: u64, order: Order) -> Result<()> {
-        let (pool, held, limit) = (self.account.clone(), self.bytes, self.limit());
+        let (pool, held, limit) = (self.account.clone(), self.bytes, self.account.allowance());
         if total > limit {
             return Err(pool.refusal(total));
         }

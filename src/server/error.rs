@@ -78,6 +78,13 @@ impl ApiError {
     pub(crate) fn body_too_large() -> Self {
         Self::new(413, "Request Entity Too Large")
     }
+
+    /// Creates the error for a request that needs more than `limit` bytes of memory. Clients recognize its
+    /// first words, and then split their batch.
+    pub(crate) fn exceeds_memory(limit: u64) -> Self {
+        let reason = NetError::ExceedsMemory { limit };
+        Self::new(413, format!("{}: {reason}; split it or raise [engine] memory", Self::body_too_large()))
+    }
 }
 
 impl fmt::Display for ApiError {
@@ -92,6 +99,7 @@ impl From<NetError> for ApiError {
     fn from(error: NetError) -> Self {
         match error {
             NetError::TooLarge { .. } => Self::body_too_large(),
+            NetError::ExceedsMemory { limit } => Self::exceeds_memory(limit),
             NetError::PoolFull { .. } => Self::overload(error.to_string()),
             NetError::Gzip(text) => Self::bad_request(text),
             NetError::Io(_)

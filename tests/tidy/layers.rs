@@ -16,8 +16,9 @@ const LAYERS: [&[&str]; 8] = [
 
 /// The paths that may use locks and atomics: code that does not run on a core, or that implements
 /// communication between cores.
-const LOCK_USERS: [&str; 7] = [
+const LOCK_USERS: [&str; 8] = [
     "engine/src/disk/gate.rs",
+    "src/memory/overdraft.rs",
     "src/memory/query/",
     "src/runtime/",
     "src/shell/",

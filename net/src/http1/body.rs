@@ -163,6 +163,15 @@ fn gzip_error(error: io::Error) -> Error {
     }
 }
 
+/// Fails if a body of `bytes` exceeds `bytes_max`, or can never fit in memory.
+fn check_size(bytes: u64, bytes_max: u64, reservation: &Reservation) -> Result<()> {
+    if bytes > bytes_max {
+        return Err(Error::TooLarge { bytes_max });
+    }
+    let limit = reservation.limit();
+    if bytes > limit { Err(Error::ExceedsMemory { limit }) } else { Ok(()) }
+}
+
 /// A request body that is being read. Dropping it returns its memory to the pool.
 pub struct BodyChunks {
     body: RequestBody,
@@ -179,11 +188,8 @@ pub struct BodyChunks {
 
 impl BodyChunks {
     fn new(body: RequestBody, encoding: Encoding, bytes_max: u64, reservation: Reservation) -> Result<Self> {
-        let bytes_max = bytes_max.min(reservation.limit());
         let declared = body.incoming.as_ref().and_then(|incoming| incoming.size_hint().exact());
-        if declared.is_some_and(|length| length > bytes_max) {
-            return Err(Error::TooLarge { bytes_max });
-        }
+        check_size(declared.unwrap_or(0), bytes_max, &reservation)?;
         let (length, overhead) = match encoding {
             Encoding::Identity => (declared, 0),
             Encoding::Gzip => (None, INFLATE_STATE_BYTES),
@@ -211,15 +217,19 @@ impl BodyChunks {
         if (1..=self.capacity).contains(&self.bytes) {
             return Ok(());
         }
-        if self.bytes > self.bytes_max {
-            return Err(Error::TooLarge { bytes_max: self.bytes_max });
-        }
-        let expected = self.length.unwrap_or(self.reservation.account().limit() / 4).min(self.bytes_max);
+        check_size(self.bytes, self.bytes_max, &self.reservation)?;
+        let pool = self.reservation.account();
+        // A body can wait for the overdraft only once, so it then claims all that it may need.
+        let (limit, guess) = match self.bytes > pool.allowance() {
+            true => (pool.request_limit(), u64::MAX),
+            false => (pool.allowance(), pool.limit() / 4),
+        };
+        let bytes_max = self.bytes_max.min(limit);
+        let expected = self.length.unwrap_or(guess).min(bytes_max);
         // Geometric growth keeps the copying linear.
         let step = (3 * self.bytes).min(BODY_STEP_BYTES).max(self.bytes / 4);
-        self.capacity =
-            (self.bytes + step).min(if self.bytes <= expected { expected } else { self.bytes_max });
-        let total = (self.capacity + self.overhead).min(self.reservation.limit());
+        self.capacity = (self.bytes + step).min(if self.bytes <= expected { expected } else { bytes_max });
+        let total = (self.capacity + self.overhead).min(limit);
         let claim = expected.max(self.capacity) + self.overhead + self.body.headroom;
         if !self.reservation.try_grow_to(total, claim) {
             self.reservation.grow_to(total, claim).await?;

@@ -26,7 +26,7 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
         }
         Err(error) => {
             let status = match error {
-                Error::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+                Error::TooLarge { .. } | Error::ExceedsMemory { .. } => StatusCode::PAYLOAD_TOO_LARGE,
                 Error::PoolFull { .. } => StatusCode::SERVICE_UNAVAILABLE,
                 _ => StatusCode::BAD_REQUEST,
             };

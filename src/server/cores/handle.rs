@@ -29,7 +29,7 @@ use super::counters::{self, Counters};
 use super::file_request::RepairRequest;
 use super::in_flight::InFlightWrites;
 use super::lagging::LaggingReplicas;
-use super::memory::MemoryShares;
+use super::memory::{MemoryShares, Overdrafts};
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
@@ -508,6 +508,10 @@ impl Cores {
     /// statements' cancellations. Its reads are charged to `account`.
     pub(crate) fn for_statement(&self, account: QueryAccount) -> Self {
         Self(Rc::clone(&self.0), CancelledWork::default(), Some(account))
+    }
+
+    pub(crate) fn overdrafts(&self) -> &Overdrafts {
+        &self.0.gauges.overdrafts
     }
 
     pub(crate) fn query_pool(&self) -> &QueryPool {

@@ -6,6 +6,7 @@
 
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::pool::PoolLimits;
+use tidemark_memory::Overdraft;
 
 const MIB: u64 = 1 << 20;
 
@@ -17,7 +18,7 @@ pub(crate) const LOG_QUEUE_BYTES: u64 = 4 * MIB;
 pub(crate) struct MemoryShares {
     /// The engine's pools and the core's part of the query pool. See [`PoolLimits::split`].
     pub store: u64,
-    /// The bodies of writes, and the buffers that they are parsed into. Also the largest body.
+    /// The bodies of writes, and the buffers that they are parsed into. Also the allowance of one write.
     pub writes: u64,
     /// The part of `writes` that is for bodies.
     pub write_bodies: u64,
@@ -55,6 +56,20 @@ pub(crate) struct MemoryShares {
     pub mailbox: u64,
 }
 
+/// Lets one request be as large as if the node had a single core with all of its memory.
+#[derive(Clone)]
+pub(crate) struct Overdrafts {
+    pub writes: Overdraft,
+    pub queries: Overdraft,
+}
+
+impl Overdrafts {
+    pub(super) fn new(cores: usize, shares: &MemoryShares) -> Self {
+        let of_other_cores = |allowance| Overdraft::new((cores as u64 - 1) * allowance);
+        Self { writes: of_other_cores(shares.writes), queries: of_other_cores(shares.query_allowance()) }
+    }
+}
+
 impl MemoryShares {
     /// Divides `bytes`. A queue or cache stops growing at the size beyond which it gains nothing.
     pub(crate) fn of_core(bytes: u64) -> Self {
@@ -82,6 +97,11 @@ impl MemoryShares {
             transfer_chunk: (bytes / 256).min(MIB).next_multiple_of(block),
             mailbox: (bytes / 8).min(32 * MIB),
         }
+    }
+
+    /// Returns the part of `query_requests` that one request may take.
+    pub(crate) fn query_allowance(&self) -> u64 {
+        self.query_requests / 4 * 3
     }
 
     /// Returns the core's part of the node's query pool.

@@ -8,7 +8,7 @@ use tidemark_runtime::SharedAtomics;
 use super::admission::Admission;
 use super::clock::SharedClock;
 use super::lagging::SharedLags;
-use super::memory::MemoryShares;
+use super::memory::{MemoryShares, Overdrafts};
 use super::message::Message;
 
 /// Nodes that share a slot also end each other's leases, which is safe.
@@ -30,6 +30,7 @@ pub(super) struct SharedGauges {
     pub lagging_replicas: SharedLags,
     /// A single pool for the whole node.
     pub query_pool: QueryPool,
+    pub overdrafts: Overdrafts,
     pub clock: SharedClock,
     /// The hybrid logical clock (HLC) timestamp at which the node became ready. A single value for the whole
     /// node.
@@ -69,6 +70,7 @@ impl MeshEndpoint {
             queries: SharedAtomics::new(cores),
             lagging_replicas: SharedLags::new(cores),
             query_pool: QueryPool::new(cores, memory.queries()),
+            overdrafts: Overdrafts::new(cores, &memory),
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),

@@ -99,9 +99,11 @@ impl Http {
         let mut user = self.authenticate(head).await;
         let is_known = !self.config.http.auth_enabled || matches!(user, Ok(Some(_)));
         let mut anonymous = self.pools.anonymous.empty();
-        let Some(form) =
-            self.read_form(head, body, if is_known { &mut *memory } else { &mut anonymous }).await?
-        else {
+        let form = match is_known {
+            true => self.read_form(head, body, memory).await?,
+            false => self.read_form(head, body, &mut anonymous).await.map_err(advise_header)?,
+        };
+        let Some(form) = form else {
             return Ok((Cow::Borrowed(&head.parameters), user?));
         };
         let has_credentials = form.find("u").or(form.find("p")).is_some();
@@ -131,9 +133,13 @@ impl Http {
         let length = content_length(&head.parts.headers).unwrap_or(INLINE_PARSE_BYTES_MAX as u64);
         let claim = expected_claim(memory, length);
         let body = body.with_headroom(claim.saturating_sub(length));
+        let (bytes_max, configured) = (memory.limit() / 3, self.body_limit(head)?);
+        let body = self.read_body_in(memory.account(), head, body, bytes_max).await.map_err(|error| {
+            let is_for_memory = error.status == 413 && bytes_max.max(length) < configured;
+            if is_for_memory { ApiError::exceeds_memory(memory.limit()) } else { error }
+        })?;
         let text;
-        (text, *memory) =
-            self.read_body_in(memory.account(), head, body, memory.limit() / 3).await?.into_parts();
+        (text, *memory) = body.into_parts();
         memory.grow_to(kind.held_bytes(&text)?, claim).await?;
         self.parse_form(kind, text).await.map(Some)
     }
@@ -145,6 +151,14 @@ impl Http {
         let parsed = self.cores.runtime().offload(move || kind.parse(&text)).await;
         parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))
     }
+}
+
+/// Points the sender of a form that is too large for the anonymous pool to the larger limit.
+fn advise_header(mut error: ApiError) -> ApiError {
+    if error.status == 413 && error != ApiError::body_too_large() {
+        error.text += ", or send the credentials in the Authorization header";
+    }
+    error
 }
 
 /// Like `String::from_utf8_lossy`, but faster for valid text.

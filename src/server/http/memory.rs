@@ -6,16 +6,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_memory::{Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
-use tidemark_runtime::Runtime;
+use tidemark_memory::{Overdraft, Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
 
-use crate::cores::memory::MemoryShares;
+use crate::cores::Cores;
+use crate::cores::memory::Overdrafts;
 use crate::error::ApiError;
 
 /// One core's pools for requests. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RequestPools {
-    /// The size of the largest body, and the most that a decoder may use while it does not yield.
+    /// The most that a decoder may use while it does not yield.
     pub allowance: u64,
     /// The bodies of writes and transfers.
     pub writes: Pool,
@@ -27,18 +27,22 @@ pub(crate) struct RequestPools {
 
 impl RequestPools {
     /// A request fails if its pool serves no waiter for `timeout`.
-    pub(crate) fn new(shares: &MemoryShares, runtime: Runtime, timeout: Duration) -> Self {
+    pub(crate) fn new(cores: &Cores, timeout: Duration) -> Self {
+        let runtime = cores.runtime().clone();
         let timer: Timer = Rc::new(move || {
             let runtime = runtime.clone();
             Box::pin(async move { runtime.sleep(timeout / STALLED_INTERVALS_MAX).await })
         });
-        let (allowance, queries, anonymous) =
-            (shares.writes, shares.query_requests, shares.anonymous_requests);
+        let (shares, Overdrafts { writes, queries }) = (cores.memory(), cores.overdrafts().clone());
+        let pool = |name, limit, allowance, overdraft| {
+            Pool::for_requests(name, limit, allowance, overdraft, Rc::clone(&timer))
+        };
+        let anonymous = shares.anonymous_requests;
         Self {
-            allowance,
-            writes: Pool::for_requests("write bodies", shares.write_bodies, allowance, Rc::clone(&timer)),
-            queries: Pool::for_requests("query requests", queries, queries / 4 * 3, Rc::clone(&timer)),
-            anonymous: Pool::for_requests("anonymous requests", anonymous, anonymous, timer),
+            allowance: shares.writes,
+            writes: pool("write bodies", shares.write_bodies, shares.writes, writes),
+            queries: pool("query requests", shares.query_requests, shares.query_allowance(), queries),
+            anonymous: pool("anonymous requests", anonymous, anonymous, Overdraft::default()),
         }
     }
 
@@ -55,12 +59,12 @@ pub(super) fn query_claim(memory: &Reservation, total: u64) -> u64 {
 /// Grows a query's reservation to `total` bytes, waiting if necessary.
 pub(super) async fn grow_query(memory: &mut Reservation, total: u64) -> Result<(), ApiError> {
     if total > memory.limit() {
-        return Err(query_too_large(memory));
+        return Err(query_too_large(memory.limit()));
     }
     Ok(memory.grow_to(total, query_claim(memory, total)).await?)
 }
 
-pub(super) fn query_too_large(memory: &Reservation) -> ApiError {
-    let text = format!("query is too large: it needs more than {} bytes of memory", memory.limit());
+pub(super) fn query_too_large(limit: u64) -> ApiError {
+    let text = format!("query is too large: it needs more than {limit} bytes of memory");
     ApiError::new(413, text + "; split it or raise [engine] memory")
 }

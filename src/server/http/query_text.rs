@@ -1,4 +1,4 @@
-//! Parses a query and its bound parameters within the request's allowance.
+//! Parses a query and its bound parameters within the request's memory limit.
 //!
 //! Parsing does not yield, so each thread builds only one syntax tree at a time, and the tree is charged when
 //! its size is known. If the pool is busy, the tree is dropped while the request waits.
@@ -28,7 +28,8 @@ pub(super) const TOO_MANY_LARGE_QUERIES: &str = "too many large queries are bein
 type BoundParameters = tidemark_influxql::Parameters;
 
 pub(super) enum Failure {
-    TooLarge,
+    /// Has the limit, in bytes.
+    TooLarge(u64),
     Parameters(PlainError),
     Syntax(ParseError),
 }
@@ -45,7 +46,9 @@ impl Http {
     /// Returns a budget that admits only the regexes that every node can compile.
     pub(super) fn parse_budget(&self, bytes_max: u64, name_bytes: usize) -> MemoryBudget {
         let needs_automata = !self.cores.view().current().supports(Feature::LongRegexLists);
-        MemoryBudget::new(bytes_max as usize, name_bytes).with_automata(needs_automata)
+        MemoryBudget::new(bytes_max as usize, name_bytes)
+            .with_automata(needs_automata)
+            .with_compiler_limit(self.pools.allowance as usize)
     }
 
     /// Parses `text`, and grows `memory` by what the statements hold once they are resolved.
@@ -64,7 +67,8 @@ impl Http {
         loop {
             let parsed = if is_large {
                 memory.grow_to(base_bytes, expected_claim(memory, text.len() as u64)).await?;
-                let (text, json, budget) = (text.to_owned(), json.to_owned(), budget(self.pools.allowance));
+                let budget = budget(self.pools.allowance.max(memory.limit()));
+                let (text, json) = (text.to_owned(), json.to_owned());
                 let parsed = self.cores.runtime().offload(move || parse(&text, &json, budget)).await;
                 parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))?
             } else {
@@ -79,13 +83,13 @@ impl Http {
                     }
                     total
                 }
-                Err(Failure::TooLarge) if !is_large => {
+                Err(Failure::TooLarge(_)) if !is_large => {
                     is_large = true;
                     continue;
                 }
-                Err(Failure::TooLarge) => {
+                Err(Failure::TooLarge(limit)) => {
                     let _ = head.valid_query_bytes.set(0);
-                    return Err(query_too_large(memory));
+                    return Err(query_too_large(memory.limit().min(limit)));
                 }
                 Err(Failure::Parameters(error)) => {
                     return Err(ApiError::bad_request(format!("error parsing query parameters: {error}")));
@@ -103,7 +107,7 @@ impl Http {
 /// Returns the claim of a query of this length, before its size is known.
 pub(super) fn expected_claim(memory: &Reservation, length: u64) -> u64 {
     let length = length.min(memory.limit());
-    query_claim(memory, (48 * length).min(3 * length + memory.limit() / 3))
+    query_claim(memory, (48 * length).min(3 * length + memory.account().allowance() / 3))
 }
 
 /// Parses a query with the bound parameters in `json`. Returns it with what it has used of `budget`.
@@ -114,12 +118,12 @@ pub(super) fn parse(
 ) -> Result<(Query, MemoryBudget), Failure> {
     budget.charge(json_bytes(json));
     if budget.is_exceeded() {
-        return Err(Failure::TooLarge);
+        return Err(Failure::TooLarge(budget.limit()));
     }
     let bound = parse_bound_parameters(json).map_err(Failure::Parameters)?;
     match parse_query_within(text, &bound, &mut budget) {
         Ok(query) => Ok((query, budget)),
-        Err(_) if budget.is_exceeded() => Err(Failure::TooLarge),
+        Err(_) if budget.is_exceeded() => Err(Failure::TooLarge(budget.limit())),
         Err(error) => Err(Failure::Syntax(error)),
     }
 }

@@ -54,11 +54,7 @@ pub(super) struct Services {
 
 impl Services {
     pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget) -> Self {
-        let pools = RequestPools::new(
-            cores.memory(),
-            cores.runtime().clone(),
-            config.coordinator.write_timeout.std(),
-        );
+        let pools = RequestPools::new(&cores, config.coordinator.write_timeout.std());
         let backend = WriteBackend::new(cores.clone(), config.engine.shards_per_node);
         let writer = Rc::new(Writer::with_memory(backend, pools.writes.clone()));
         let rejects = writer.rejects.run(cores.clone(), writer.backend().clone(), writer.buffers.limits);

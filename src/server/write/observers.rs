@@ -43,7 +43,7 @@ impl<B: Backend> Observers<'_, B> {
         if is_subscribed {
             let published = Cell::new(0);
             let publish = |lines: Lines| {
-                let earlier_bytes = self.buffers.bodies.allowance().min(published.get());
+                let earlier_bytes = self.buffers.bodies.request_limit().min(published.get());
                 published.set(published.get() + lines.bytes.len() as u64);
                 self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
             };

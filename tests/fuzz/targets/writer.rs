@@ -7,7 +7,7 @@ use tidemark::write::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, W
 use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::Precision;
-use tidemark_memory::Pool;
+use tidemark_memory::{Overdraft, Pool};
 use tidemark_meta::{ClusterMeta, DatabaseInfo, MetaError, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 use tidemark_runtime::heap::live_bytes;
 
@@ -87,6 +87,7 @@ pub fn write_lines(body: &[u8], allowance: u64) {
         "requests",
         allowance / 4 * 3,
         allowance,
+        Overdraft::default(),
         Rc::new(|| Box::pin(std::future::pending())),
     );
     let meta = Arc::new(metadata());

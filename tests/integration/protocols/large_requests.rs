@@ -17,7 +17,9 @@ fn body_larger_than_the_request_pool_gets_413() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let body = vec![b'#'; 20 << 20];
-    assert_eq!(client.request("POST", "/write?db=db", &[], &body).status, 413);
+    let reply = client.request("POST", "/write?db=db", &[], &body);
+    assert_eq!(reply.status, 413);
+    assert!(reply.body.contains("16777216 bytes of memory; split it or raise [engine] memory"), "{reply:?}");
     let opentsdb = Client { address: format!("127.0.0.1:{port}") };
     assert_eq!(opentsdb.request("POST", "/api/put", &[], &body).status, 413);
 

@@ -143,3 +143,27 @@ fn list_of_5000_hosts_is_matched_with_any_anchors() {
     check(r"SELECT sum(v) FROM m WHERE s =~ /^ALL:\d*$/", "[0,2]");
     check("DELETE FROM m WHERE host =~ /^ALL/%3B SELECT sum(v) FROM m", "[0,12]");
 }
+
+#[test]
+fn largest_request_does_not_shrink_as_cores_are_added() {
+    let node = Node::start("[engine]\ncores = 2\nmemory = \"128m\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let gzip = |text: &str| {
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(text.as_bytes()).and_then(|()| gzip.finish()).unwrap()
+    };
+    let write = |path: &str, encoding: &str, body: &[u8]| {
+        let reply = client.request("POST", path, &[("Content-Encoding", encoding)], body);
+        assert_eq!(reply.status, 204, "{path}: {}", reply.body);
+    };
+    let padding = format!("#{}\n", "x".repeat(10_000)).repeat(100);
+    write("/write?db=db", "identity", (padding.repeat(20) + "m v=1 1").as_bytes());
+    write("/api/v2/write?bucket=db", "gzip", &[gzip(&padding).repeat(20), gzip("m v=2 2")].concat());
+    let query = |bytes: usize| {
+        let form = format!("q=SELECT sum(v) FROM m&unused={}", "x".repeat(bytes));
+        client.request("POST", "/query?db=db&epoch=s", &[FORM], form.as_bytes()).body
+    };
+    assert!(query(3 << 20).contains("[0,3]"));
+    assert!(query(5 << 20).contains("12582912 bytes of memory; split it or raise [engine] memory"));
+}

@@ -120,8 +120,9 @@ impl Http {
         let (statement, name_matchers) = loop {
             let mut budget = self.parse_budget(self.pools.allowance, 0);
             let translated = translate(&message, database, policy, &mut budget);
-            let translated = translated
-                .map_err(|error| if budget.is_exceeded() { query_too_large(&memory) } else { error })?;
+            let translated = translated.map_err(|error| {
+                if budget.is_exceeded() { query_too_large(memory.limit().min(budget.limit())) } else { error }
+            })?;
             let total = (message.len() + budget.held_bytes()) as u64;
             if memory.try_grow_to(total, query_claim(&memory, total)) {
                 context.regex_bytes = budget.regex_bytes();
@@ -159,9 +160,12 @@ impl Http {
         let (compressed, mut memory) = self.read_body_in(pool, head, body, u64::MAX).await?.into_parts();
         let decompress_error = |error: snap::Error| ApiError::bad_request(error.to_string());
         let length = snap::raw::decompress_len(&compressed).map_err(decompress_error)? as u64;
-        // Half of the allowance is left for what the message decodes into.
-        if length > self.body_limit(head)? || memory.bytes() + 2 * length > memory.limit() {
+        if length > self.body_limit(head)? {
             return Err(ApiError::body_too_large());
+        }
+        // Half of the limit is left for what the message decodes into.
+        if memory.bytes() + 2 * length > memory.limit() {
+            return Err(ApiError::exceeds_memory(memory.limit()));
         }
         let total = (memory.bytes() + needed(length)).min(memory.limit());
         memory.grow_to(total, total).await?;

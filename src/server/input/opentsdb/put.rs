@@ -16,6 +16,7 @@ use tidemark_net::socket::Peer;
 use super::json_items::{BodyError, ITEM_BYTES_MAX, ITEM_NODES_MAX, for_each_item};
 use super::{DataPoint, OpenTsdbInput};
 use crate::cores::counters::add;
+use crate::error::ApiError;
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Senders, WriteError};
 
@@ -194,8 +195,8 @@ fn read_error(error: tidemark_net::Error) -> RequestError {
         tidemark_net::Error::PoolFull { .. } => {
             (StatusCode::SERVICE_UNAVAILABLE, "request buffer pool is full, try again\n".to_owned())
         }
-        tidemark_net::Error::TooLarge { .. } => {
-            (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n".to_owned())
+        tidemark_net::Error::TooLarge { .. } | tidemark_net::Error::ExceedsMemory { .. } => {
+            (StatusCode::PAYLOAD_TOO_LARGE, format!("{}\n", ApiError::from(error)))
         }
         error => (StatusCode::BAD_REQUEST, format!("failed to read the request body: {error}\n")),
     }
