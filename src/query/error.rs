@@ -94,7 +94,7 @@ impl fmt::Display for QueryError {
             Self::MemoryLimitExceeded { requested, max } => write!(
                 f,
                 "query needs {requested} bytes of memory, {max} are allowed: narrow the time range, select \
-                 fewer series, or group by a longer interval"
+                 fewer series, group by a longer interval, or raise [engine] memory"
             ),
             Self::Overloaded => f.write_str("other queries or writes are using the memory; retry later"),
             Self::Killed => f.write_str("query interrupted"),

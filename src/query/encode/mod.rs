@@ -12,13 +12,16 @@ pub(crate) mod msgpack;
 mod options;
 pub mod parallel;
 mod part;
+mod rope;
 pub(crate) mod time;
 
 use self::part::Part;
+use self::rope::Rope;
 use crate::result::Series;
 
 pub use encoded_rows::EncodedRows;
 pub use options::{Epoch, Format, Options};
+pub use rope::Piece;
 
 /// Encodes the body of an error response.
 pub fn error_body(format: Format, text: &str) -> Vec<u8> {
@@ -156,21 +159,52 @@ impl Encoder {
         }
     }
 
-    /// Returns the number of bytes that are ready to send.
+    /// Returns the number of bytes in memory that are ready to send.
     pub fn ready_bytes(&self) -> usize {
         match &self.writer {
             Writer::Json(encoder) => encoder.out.len(),
             Writer::Csv(encoder) => encoder.out.len(),
-            Writer::MessagePack(encoder) => encoder.out.len(),
+            Writer::MessagePack(encoder) => encoder.out.memory_bytes(),
         }
     }
 
-    /// Returns the number of buffered bytes that cannot be sent yet. Only MessagePack has any, because it
+    /// Returns the number of bytes in memory that cannot be sent yet. Only MessagePack has any, because it
     /// writes an array's length before its elements.
     pub fn pending_bytes(&self) -> u64 {
-        match &self.writer {
-            Writer::Json(_) | Writer::Csv(_) => 0,
-            Writer::MessagePack(encoder) => encoder.pending_bytes,
+        self.pending().map(|rope| rope.memory_bytes() as u64).sum()
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &Rope> {
+        let ropes = match &self.writer {
+            Writer::Json(_) | Writer::Csv(_) => None,
+            Writer::MessagePack(encoder) => Some(encoder.pending()),
+        };
+        ropes.into_iter().flatten()
+    }
+
+    /// Returns the pending bytes that the caller may move to a file.
+    pub fn spillable(&self) -> impl Iterator<Item = &[u8]> {
+        self.pending().map(|rope| rope.tail.as_slice())
+    }
+
+    /// Frees the [spillable](Self::spillable) bytes, which the caller has written in order from `offset` on.
+    pub fn mark_spilled(&mut self, offset: u64) {
+        if let Writer::MessagePack(encoder) = &mut self.writer {
+            encoder.mark_spilled(offset);
+        }
+    }
+
+    /// Returns whether any output that has not been taken is in the caller's file.
+    pub fn has_spilled(&self) -> bool {
+        let Writer::MessagePack(encoder) = &self.writer else { return false };
+        encoder.out.has_spilled() || self.pending().any(Rope::has_spilled)
+    }
+
+    /// Removes and returns the output that precedes that of [`take`](Self::take). Only spilling causes any.
+    pub fn take_pieces(&mut self) -> Vec<Piece> {
+        match &mut self.writer {
+            Writer::Json(_) | Writer::Csv(_) => Vec::new(),
+            Writer::MessagePack(encoder) => encoder.out.take_pieces(),
         }
     }
 
@@ -179,7 +213,7 @@ impl Encoder {
         match &mut self.writer {
             Writer::Json(encoder) => encoder.take(),
             Writer::Csv(encoder) => std::mem::take(&mut encoder.out),
-            Writer::MessagePack(encoder) => std::mem::take(&mut encoder.out),
+            Writer::MessagePack(encoder) => std::mem::take(&mut encoder.out.tail),
         }
     }
 

@@ -3,13 +3,14 @@
 //!
 //! Arrays are prefixed with their length, so each document (a top-level `results` map) is buffered until it
 //! is complete. An unchunked response is a single document, and a chunked response has one per chunk. A
-//! failed result contains only its error.
+//! failed result contains only its error. The caller can move a large document to a file meanwhile.
 
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::data::{Column, ColumnData};
 
 use super::Options;
 use super::part::Part;
+use super::rope::Rope;
 use super::time::put_rfc3339;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
@@ -17,25 +18,44 @@ use crate::result::{Cell, Cells, ChunkSplit, Series};
 #[derive(Debug, Default)]
 pub struct MessagePackEncoder {
     options: Options,
-    pub(super) out: Vec<u8>,
-    /// The encoded results of the incomplete document.
-    results: Vec<Vec<u8>>,
+    pub(super) out: Rope,
+    /// The finished results of the current document, the finished series of the current result, and the rows
+    /// of the current series.
+    results: OpenArray,
+    series: OpenArray,
+    rows: OpenArray,
+    /// The current series without its rows. `None` only before a result's first series.
+    header: Option<Series>,
+    is_series_partial: bool,
     statement_id: u64,
-    series: Vec<PendingSeries>,
     messages: Vec<(String, String)>,
-    /// Approximate size of the incomplete document.
-    pub(super) pending_bytes: u64,
-    /// The part of that which belongs to earlier statements.
-    earlier_bytes: u64,
 }
 
-/// A buffered series of the current result, with its encoded rows.
-#[derive(Debug)]
-struct PendingSeries {
-    header: Series,
-    rows: u32,
-    bytes: Vec<u8>,
-    partial: bool,
+/// An array whose length is not known yet.
+#[derive(Debug, Default)]
+struct OpenArray {
+    length: u32,
+    elements: Rope,
+}
+
+impl OpenArray {
+    /// Counts an element, and returns where to write it.
+    fn push(&mut self) -> &mut Rope {
+        self.length += 1;
+        &mut self.elements
+    }
+
+    /// Moves the array to `out` as the member `name`, and adds the member `partial` if that is true.
+    fn close(&mut self, out: &mut Rope, name: &[u8], partial: bool) {
+        let Self { length, elements } = std::mem::take(self);
+        put_str(&mut out.tail, name);
+        put_array(&mut out.tail, length);
+        out.append(elements);
+        if partial {
+            put_str(&mut out.tail, b"partial");
+            out.tail.push(0xc3);
+        }
+    }
 }
 
 impl MessagePackEncoder {
@@ -43,8 +63,20 @@ impl MessagePackEncoder {
         Self { options, ..Self::default() }
     }
 
+    /// Returns the parts of the incomplete document.
+    pub(super) fn pending(&self) -> [&Rope; 3] {
+        [&self.results.elements, &self.series.elements, &self.rows.elements]
+    }
+
+    /// See [`super::Encoder::mark_spilled`].
+    pub(super) fn mark_spilled(&mut self, mut offset: u64) {
+        for array in [&mut self.results, &mut self.series, &mut self.rows] {
+            offset = array.elements.mark_spilled(offset);
+        }
+    }
+
     pub(crate) fn begin_statement(&mut self, id: u64) {
-        (self.statement_id, self.earlier_bytes) = (id, self.pending_bytes);
+        self.statement_id = id;
     }
 
     /// Removes the rows of the current statement. Returns false if the response is chunked.
@@ -52,7 +84,7 @@ impl MessagePackEncoder {
         if self.options.chunk_size.is_some() {
             return false;
         }
-        (self.series, self.pending_bytes) = (Vec::new(), self.earlier_bytes);
+        (self.series, self.rows, self.header) = Default::default();
         true
     }
 
@@ -64,54 +96,48 @@ impl MessagePackEncoder {
         let Part { series, encoded, .. } = *part;
         let chunk_size = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
         for row in part.rows.start..part.rows.end.max(1) {
-            let is_same_series = row > part.rows.start
-                || self.series.last().is_some_and(|pending| part.continues(&pending.header));
+            let is_same_series =
+                row > part.rows.start || self.header.as_ref().is_some_and(|header| part.continues(header));
             let is_chunk_full = is_same_series
                 && series.split == ChunkSplit::Rows
-                && chunk_size.is_some_and(|size| {
-                    self.series.last().is_some_and(|pending| pending.rows as usize >= size.max(1))
-                });
+                && chunk_size.is_some_and(|size| self.rows.length as usize >= size.max(1));
             if !is_same_series || is_chunk_full {
-                if chunk_size.is_some() && !self.series.is_empty() {
-                    if let Some(last) = self.series.last_mut() {
-                        last.partial = is_chunk_full;
-                    }
-                    self.end_result(series.split == ChunkSplit::Rows, None);
+                if chunk_size.is_some() && self.header.is_some() {
+                    self.is_series_partial = is_chunk_full;
+                    self.end_result(series.split == ChunkSplit::Rows);
                     self.end_document();
                 }
-                let header = part.header();
-                self.pending_bytes += header_bytes(&header);
-                self.series.push(PendingSeries { header, rows: 0, bytes: Vec::new(), partial: false });
+                self.end_series();
+                (self.header, self.is_series_partial) = (Some(part.header()), false);
             }
             if part.rows.is_empty() {
                 break;
             }
-            if let Some(pending) = self.series.last_mut() {
-                pending.rows += 1;
-                let before = pending.bytes.len();
-                match encoded {
-                    Some(encoded) => pending.bytes.extend_from_slice(encoded.get(row..row + 1)),
-                    None => put_row(&mut pending.bytes, self.options, &series.values, series.zone, row),
-                }
-                self.pending_bytes += (pending.bytes.len() - before) as u64;
+            let out = &mut self.rows.push().tail;
+            match encoded {
+                Some(encoded) => out.extend_from_slice(encoded.get(row..row + 1)),
+                None => put_row(out, self.options, &series.values, series.zone, row),
             }
         }
     }
 
     /// Marks the last series as cut short by the row limit. It is written with `partial` set.
     pub(crate) fn mark_truncated(&mut self) {
-        if let Some(pending) = self.series.last_mut() {
-            pending.partial = true;
-        }
+        self.is_series_partial = true;
     }
 
     pub(crate) fn end_statement(&mut self, error: Option<&str>) {
-        // A chunked response keeps the rows that preceded the error.
-        if error.is_some() && self.options.chunk_size.is_some() && !self.series.is_empty() {
-            self.end_result(true, None);
-            self.end_document();
+        if let Some(error) = error {
+            // A chunked response keeps the rows that preceded the error.
+            if !self.discard_rows() && self.header.is_some() {
+                self.end_result(true);
+                self.end_document();
+            }
+            self.messages.clear();
+            self.results.push().tail.extend(encode_error(error));
+        } else {
+            self.end_result(false);
         }
-        self.end_result(false, error);
         if self.options.chunk_size.is_some() {
             self.end_document();
         }
@@ -123,50 +149,38 @@ impl MessagePackEncoder {
         }
     }
 
-    fn end_result(&mut self, partial: bool, error: Option<&str>) {
-        let series = std::mem::take(&mut self.series);
-        let messages = std::mem::take(&mut self.messages);
-        if let Some(error) = error {
-            return self.results.push(encode_error(error));
-        }
-        let mut out = Vec::new();
-        let members = 2 + u8::from(!messages.is_empty()) + u8::from(partial);
-        out.push(0x80 | members);
-        put_str(&mut out, b"statement_id");
-        put_integer(&mut out, self.statement_id as i64);
+    fn end_series(&mut self) {
+        let Some(header) = self.header.take() else { return };
+        let out = self.series.push();
+        put_series_head(&mut out.tail, &header, self.is_series_partial);
+        self.rows.close(out, b"values", self.is_series_partial);
+    }
+
+    fn end_result(&mut self, partial: bool) {
+        self.end_series();
+        let (result, messages) = (self.results.push(), std::mem::take(&mut self.messages));
+        let out = &mut result.tail;
+        put_map(out, 2 + u32::from(!messages.is_empty()) + u32::from(partial));
+        put_str(out, b"statement_id");
+        put_integer(out, self.statement_id as i64);
         if !messages.is_empty() {
-            put_str(&mut out, b"messages");
-            put_array(&mut out, messages.len() as u32);
+            put_str(out, b"messages");
+            put_array(out, messages.len() as u32);
             for (level, text) in messages {
-                out.push(0x82);
-                put_str(&mut out, b"level");
-                put_str(&mut out, level.as_bytes());
-                put_str(&mut out, b"text");
-                put_str(&mut out, text.as_bytes());
+                put_map(out, 2);
+                put_str(out, b"level");
+                put_str(out, level.as_bytes());
+                put_str(out, b"text");
+                put_str(out, text.as_bytes());
             }
         }
         // A result without rows has an empty list.
-        put_str(&mut out, b"series");
-        put_array(&mut out, series.len() as u32);
-        for pending in series {
-            put_series(&mut out, &pending);
-        }
-        if partial {
-            put_str(&mut out, b"partial");
-            out.push(0xc3);
-        }
-        self.results.push(out);
+        self.series.close(result, b"series", partial);
     }
 
     fn end_document(&mut self) {
-        let results = std::mem::take(&mut self.results);
-        self.pending_bytes = 0;
-        self.out.push(0x81);
-        put_str(&mut self.out, b"results");
-        put_array(&mut self.out, results.len() as u32);
-        for result in results {
-            self.out.extend_from_slice(&result);
-        }
+        put_map(&mut self.out.tail, 1);
+        self.results.close(&mut self.out, b"results", false);
     }
 }
 
@@ -189,17 +203,10 @@ pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zon
     }
 }
 
-/// Estimates the bytes that [`put_series`] writes before the rows.
-fn header_bytes(header: &Series) -> u64 {
-    let tags = header.tags.iter().map(|(key, value)| key.len() + value.len() + 4);
-    let columns = header.columns.iter().map(|column| column.len() + 2);
-    (64 + header.name.len() + tags.sum::<usize>() + columns.sum::<usize>()) as u64
-}
-
-fn put_series(out: &mut Vec<u8>, pending: &PendingSeries) {
-    let header = &pending.header;
+/// Appends the part of a series that precedes its values.
+fn put_series_head(out: &mut Vec<u8>, header: &Series, partial: bool) {
     let members =
-        2 + u8::from(!header.name.is_empty()) + u8::from(!header.tags.is_empty()) + u8::from(pending.partial);
+        2 + u8::from(!header.name.is_empty()) + u8::from(!header.tags.is_empty()) + u8::from(partial);
     out.push(0x80 | members);
     if !header.name.is_empty() {
         put_str(out, b"name");
@@ -217,13 +224,6 @@ fn put_series(out: &mut Vec<u8>, pending: &PendingSeries) {
     put_array(out, header.columns.len() as u32);
     for column in &*header.columns {
         put_str(out, column);
-    }
-    put_str(out, b"values");
-    put_array(out, pending.rows);
-    out.extend_from_slice(&pending.bytes);
-    if pending.partial {
-        put_str(out, b"partial");
-        out.push(0xc3);
     }
 }
 

@@ -7,7 +7,7 @@ use tidemark_engine::scan::request::Groups;
 use tidemark_model::{FieldType, Value};
 
 use super::parallel::{EncodeQueue, run_worker};
-use super::{Encoder, Epoch, Format, Options};
+use super::{Encoder, Epoch, Format, Options, Piece};
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 const FORMATS: [Format; 3] = [Format::Json { pretty: false }, Format::Csv, Format::MessagePack];
@@ -358,8 +358,7 @@ fn pending_bytes_are_reported_until_the_document_ends() {
         let length = encoder.take().len() as u64;
         match format {
             Format::MessagePack => {
-                assert_eq!(first, second);
-                assert_eq!(pending_bytes, first + second);
+                assert!(first > 100_000 && second > 100_000 && pending_bytes >= first + second);
                 assert!(
                     length / 2 < pending_bytes && pending_bytes <= length + 256,
                     "{pending_bytes} bytes were pending for a response of {length} bytes"
@@ -368,6 +367,43 @@ fn pending_bytes_are_reported_until_the_document_ends() {
             _ => assert_eq!((first, second, pending_bytes), (0, 0, 0), "{format:?}"),
         }
         assert_eq!(encoder.pending_bytes(), 0);
+    }
+}
+
+#[test]
+fn spilling_at_any_points_leaves_the_response_unchanged() {
+    let steps: [fn(&mut Encoder); 8] = [
+        |encoder| encoder.series(&series("a", &[1, 2])),
+        |encoder| encoder.series(&series("a", &[3, 4])),
+        |encoder| encoder.series(&series("b", &[5])),
+        |encoder| encoder.end_statement(None),
+        |encoder| encoder.series(&series("c", &[6])),
+        |encoder| encoder.end_statement(Some("it went wrong")),
+        |encoder| encoder.series(&mixed_series()),
+        |encoder| encoder.end_statement(None),
+    ];
+    let response = |chunk_size, spills: u8| {
+        let mut encoder =
+            Encoder::new(Options { format: Format::MessagePack, chunk_size, ..Options::default() });
+        let mut file: Vec<u8> = Vec::new();
+        for (at, step) in steps.iter().enumerate() {
+            step(&mut encoder);
+            if spills >> at & 1 == 1 {
+                let offset = file.len() as u64;
+                file.extend(encoder.spillable().flatten());
+                encoder.mark_spilled(offset);
+            }
+        }
+        encoder.finish();
+        let pieces = encoder.take_pieces().into_iter().flat_map(|piece| match piece {
+            Piece::Bytes(bytes) => bytes,
+            Piece::Spilled(range) => file[range.start as usize..range.end as usize].to_vec(),
+        });
+        Vec::from_iter(pieces.chain(encoder.take()))
+    };
+    for chunk_size in [None, Some(3)] {
+        let expected = response(chunk_size, 0);
+        (1..=u8::MAX).for_each(|spills| assert_eq!(response(chunk_size, spills), expected, "{spills:08b}"));
     }
 }
 

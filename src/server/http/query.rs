@@ -159,7 +159,7 @@ impl Http {
         let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));
         let query = async move {
-            let sink = EncodeSink::new(options, chunks, http.cores.clone());
+            let sink = EncodeSink::new(options, chunks, http.cores.clone(), Rc::clone(&http.spills));
             let run = run_statements(&executor, &statements, &context, sink, cancellation);
             let cancelled = async {
                 let _ = cancelled.recv_async().await;
@@ -240,7 +240,7 @@ async fn run_statements(
             }
             Err(error) => {
                 is_failed = true;
-                sink.encoder.end_statement(Some(&error.to_string()));
+                sink.fail_statement(&error);
             }
         }
         has_mutated |= is_mutation(statement.statement());

@@ -10,6 +10,7 @@ use super::access_log::AccessLog;
 use super::memory::RequestPools;
 use super::reject_watch::RejectWatch;
 use super::request_track::RequestTracker;
+use super::spill::SpillDirectory;
 use super::throttle::Throttle;
 use crate::auth::credentials::Credentials;
 use crate::cluster::rpc::log_limit::LogRateLimiter;
@@ -34,6 +35,7 @@ pub(crate) struct Http {
     pub(super) config: Rc<Config>,
     pub(super) connections: Connections,
     pub(super) pools: RequestPools,
+    pub(super) spills: Rc<SpillDirectory>,
     pub(super) access_log: Option<AccessLog>,
     /// Configured headers that are added to every response.
     pub(super) extra_headers: Vec<(HeaderName, HeaderValue)>,
@@ -50,7 +52,11 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    pub(crate) fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
+    pub(crate) fn new(
+        dependencies: HttpDependencies,
+        access_log: Option<AccessLog>,
+        spills: SpillDirectory,
+    ) -> Self {
         let HttpDependencies { cores, config, writer, executor, credentials, connections, pools } =
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
@@ -64,6 +70,7 @@ impl Http {
             reject_watch: RejectWatch::default(),
             loop_log_limiter: LogRateLimiter::default(),
             started_ns: cores.runtime().wall_ns(),
+            spills: Rc::new(spills),
             cores,
             config,
             writer,

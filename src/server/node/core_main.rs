@@ -30,7 +30,7 @@ use crate::cluster::{Handshaker, RpcAuth};
 use crate::cores::memory::MemoryShares;
 use crate::cores::start::CoreSetup;
 use crate::http::log_queue::LogQueue;
-use crate::http::{AccessLog, Http};
+use crate::http::{AccessLog, Http, SpillDirectory};
 use crate::input::shutdown::Shutdown;
 use crate::service::continuous_query;
 use crate::service::subscriber::Subscriber;
@@ -118,7 +118,8 @@ impl CoreMain {
         let budget = Budget::new(self.memory.connections, self.sockets_max);
         rpc_server.charge_to(&budget);
         let services = Rc::new(Services::new(core.cores.clone(), config, budget));
-        let http = Rc::new(Http::new(services.http_dependencies(), access_log));
+        let spills = SpillDirectory::new(data_disk.clone(), core.cores.this());
+        let http = Rc::new(Http::new(services.http_dependencies(), access_log, spills));
         let _ = registry.services.set(Rc::clone(&services));
         let _ = registry.http.set(Rc::clone(&http));
         registry.update_peers();

@@ -45,22 +45,34 @@ fn max_row_limit_truncates_unless_chunked() {
 }
 
 #[test]
-fn unchunked_msgpack_counts_against_query_memory() {
+fn msgpack_response_may_exceed_the_query_memory() {
     let node = Node::start("[engine]\ncores = 1\nmemory = \"64m\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let text = "x".repeat(1_000);
-    let lines: String = (0..6_000).map(|at| format!("m s=\"{text}\" {at}\n")).collect();
+    let lines: String = (0..6_000).map(|at| format!("m s=\"{text}{at:04}\" {at}\n")).collect();
     assert_eq!(client.write("db=db", &lines).status, 204);
     let query = |parameters: &str, accept: &str, statement: &str| {
         let path = format!("/query?db=db&{parameters}q={}", encode(statement));
         client.request_bytes("GET", &path, &[("Accept", accept)], b"").1
     };
-    let contains =
-        |response: &[u8], text: &str| response.windows(text.len()).any(|bytes| bytes == text.as_bytes());
     let msgpack = "application/x-msgpack";
-    let rejected = query("", msgpack, "SELECT s FROM m");
-    assert!(contains(&rejected, "bytes of memory") && rejected.len() < 1_000, "{} bytes", rejected.len());
+    let rows = Vec::from_iter((200..6_000u16).map(|at| {
+        [&b"\x92\xd1"[..], &at.to_be_bytes(), b"\xda\x03\xec", format!("{text}{at:04}").as_bytes()].concat()
+    }));
+    let series = b"\xa6series\x91\x83\xa4name\xa1m\xa7columns\x92\xa4time\xa1s\xa6values\xdc\x16\xa8";
+    let result = |id: u8| [&b"\x82\xacstatement_id"[..], &[id], series, &rows.concat()].concat();
+    let head = |results: u8| [&b"\x81\xa7results"[..], &[0x90 + results]].concat();
+    let twice = "SELECT s FROM m WHERE time >= 200;".repeat(2);
+    assert!(query("epoch=ns&", msgpack, &twice) == [head(2), result(0), result(1)].concat());
+    assert!(
+        query("epoch=ns&chunked=true&", msgpack, &twice) == [head(1), result(0), head(1), result(1)].concat()
+    );
+
+    // Without a temporary file, only what fits in memory is returned.
+    std::fs::create_dir(node.data_root().join("data/tidemark-spill-0")).expect("a temporary file was left");
+    let refusal = String::from_utf8_lossy(&query("", msgpack, "SELECT s FROM m")).into_owned();
+    assert!(refusal.contains("use chunked=true") && refusal.len() < 1_000, "{refusal:.300}");
     assert!(query("", msgpack, "SELECT s FROM m LIMIT 1000").len() > 1_000_000);
     assert!(query("chunked=true&chunk_size=500&", msgpack, "SELECT s FROM m").len() > 4_000_000);
     assert!(query("", "application/json", "SELECT s FROM m").len() > 4_000_000);
