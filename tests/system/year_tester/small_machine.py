@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from system_harness.cgroup import memory_limit
 from system_harness.waiting import retry
 
-from .cgroup import memory_limit
 from .clock import DAY
 from .node import MIB, Node, Violation
 

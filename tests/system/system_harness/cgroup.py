@@ -28,7 +28,7 @@ def parent_and_limits(limit_bytes: int) -> tuple[Path, dict[str, int]]:
 def memory_limit(limit_bytes: int) -> Iterator[list[str]]:
     """Yields a wrapper command that runs a program in a new cgroup. The program must end within the block."""
     parent, limits = parent_and_limits(limit_bytes)
-    group = parent / f"tidemark-year-{os.getpid()}"
+    group = parent / f"tidemark-test-{os.getpid()}"
     group.mkdir()
     try:
         for index, (name, value) in enumerate(limits.items()):
