@@ -72,6 +72,7 @@ PARTS = [
     packaged("container-uring", Lane.TIMED, "scripts/test-long container --allow-io-uring -k test_image"),
     packaged("clients", Lane.TIMED, "scripts/checks/test-clients"),
     packaged("restarts", Lane.TIMED, "scripts/test-long restarts", "--restarts 1"),
+    packaged("large", Lane.TIMED, "scripts/test-long large", "--mebibytes 256 512 --cores 4"),
     packaged("lifecycle", Lane.TIMED, "scripts/test-long lifecycle", "--megabytes 100", slow_status=3),
     long("kill", Lane.SERVERS, "30"),
     long("power", Lane.SERVERS, "3"),

@@ -1,0 +1,1 @@
+"""Compares the large requests that Tidemark and influxd serve in the same memory."""
