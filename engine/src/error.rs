@@ -36,6 +36,9 @@ pub enum Error {
 }
 
 impl Error {
+    /// The name of the limit that a batch exceeds if it can never fit in the cache.
+    pub const WRITE_POOL_LIMIT: &str = "write pool";
+
     /// Other queries hold the memory that a query needs.
     pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed(tidemark_memory::QueryPool::NAME) };
 

@@ -131,6 +131,9 @@ impl From<Error> for WriteError {
             Error::ReadOnly { .. } | Error::DiskFull { .. } | Error::Closed => {
                 Self::Unavailable(error.to_string())
             }
+            Error::Limit { ref name, .. } if name == Error::WRITE_POOL_LIMIT => Self::TooLarge(format!(
+                "{error}; send smaller batches, or raise [engine] memory and [data] cache-max-memory-size"
+            )),
             Error::Limit { .. } => Self::TooLarge(format!("{error}; send smaller batches")),
             Error::Cancelled => Self::Timeout,
             error => Self::Failed(error.to_string()),

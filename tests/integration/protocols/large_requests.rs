@@ -53,6 +53,7 @@ fn batch_larger_than_the_write_pool_gets_413() {
     let line = |time| format!("m s=\"{}\" {time}\n", "x".repeat(10_000));
     let reply = client.write("db=db", &(0..200).map(line).collect::<String>());
     assert_eq!(reply.status, 413, "{}", reply.body);
+    assert!(reply.body.contains("cache-max-memory-size"), "{}", reply.body);
     assert_eq!(client.write("db=db", &(0..50).map(line).collect::<String>()).status, 204);
 }
 

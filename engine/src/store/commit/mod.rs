@@ -125,7 +125,7 @@ impl<D: Disk> Store<D> {
     fn reserve_capacity(&self, bytes: u64) -> Result<Reservation> {
         let max = self.0.pools.write.limit();
         if bytes > max {
-            return Err(Error::Limit { name: "write pool".into(), requested: bytes, max });
+            return Err(Error::Limit { name: Error::WRITE_POOL_LIMIT.into(), requested: bytes, max });
         }
         if self.is_index_full() {
             return Err(self.0.pools.index.reject().into());
