@@ -81,6 +81,10 @@ impl QueryPool {
         self.ledger().refusals.fatal += 1;
     }
 
+    fn has_waiters(&self) -> bool {
+        self.ledger().waiting_total() > 0
+    }
+
     /// Returns how often a grant could not grow.
     pub fn refusals(&self) -> u64 {
         self.0.refusals.load(SeqCst)
