@@ -42,7 +42,18 @@ pub fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>,
 
 /// Returns the unescaped value of a tag, or `None` if the series does not have it.
 pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
-    tags(key).find(|(tag, _)| tag.as_ref() == name).map(|(_, value)| value)
+    if memchr::memchr(b'\\', key).is_some() {
+        return tags(key).find(|(tag, _)| tag.as_ref() == name).map(|(_, value)| value);
+    }
+    // Without escapes, every comma begins a tag, and one byte rules out most of them.
+    let mut rest = key;
+    loop {
+        rest = &rest[position_by_words(rest, b',')? + 1..];
+        if rest.get(name.len()) == Some(&b'=') && rest.starts_with(name) && !name.contains(&b'=') {
+            let value = &rest[name.len() + 1..];
+            return Some(Cow::Borrowed(&value[..position_by_words(value, b',').unwrap_or(value.len())]));
+        }
+    }
 }
 
 /// Iterates over the tag names and values of a canonical key without unescaping them.
@@ -214,6 +225,18 @@ mod tests {
         assert_eq!(tags, vec![(b"a".to_vec(), b"1".to_vec()), (b"b=".to_vec(), b"x y".to_vec())]);
         assert_eq!(tag_value(&key.0, b"b=").as_deref(), Some(b"x y".as_slice()));
         assert_eq!(tag_value(&key.0, b"c"), None);
+    }
+
+    #[test]
+    fn tag_is_found_only_by_its_whole_name() {
+        let check = |name: &str, expected: Option<&str>| {
+            let found = tag_value(b"m=0,a=1,ab=a-long-value,b=2", name.as_bytes());
+            assert_eq!(found.as_deref(), expected.map(str::as_bytes), "{name}");
+        };
+        check("a", Some("1"));
+        check("ab", Some("a-long-value"));
+        check("b", Some("2"));
+        ["", "m", "abc", "a=1,ab", "b=2"].into_iter().for_each(|name| check(name, None));
     }
 
     /// The hash is part of the storage format, so these values must never change.

@@ -49,9 +49,25 @@ impl KeyEncoder {
     }
 }
 
+/// Returns the position of the first [`END`] or [`ESCAPE`], testing eight bytes at a time.
+#[inline]
+fn find_special(bytes: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let (words, tail) = bytes.as_chunks::<8>();
+    for (at, word) in words.iter().enumerate() {
+        let word = u64::from_le_bytes(*word);
+        // The lowest set bit marks the first byte that the subtraction makes negative.
+        let marks = word.wrapping_sub(ONES * u64::from(ESCAPE + 1)) & !word & (ONES << 7);
+        if marks != 0 {
+            return Some(8 * at + marks.trailing_zeros() as usize / 8);
+        }
+    }
+    tail.iter().position(|byte| *byte <= ESCAPE).map(|at| 8 * words.len() + at)
+}
+
 #[inline]
 fn put_value(mut value: &[u8], key: &mut Vec<u8>) {
-    while let Some(at) = value.iter().position(|byte| *byte <= ESCAPE) {
+    while let Some(at) = find_special(value) {
         key.extend_from_slice(&value[..at]);
         key.extend_from_slice(&[ESCAPE, value[at] + 1]);
         value = &value[at + 1..];
@@ -64,7 +80,7 @@ fn put_value(mut value: &[u8], key: &mut Vec<u8>) {
 pub(crate) fn decode(mut key: &[u8], group: &mut ScanGroup) {
     for value in &mut group.values {
         value.clear();
-        while let Some(at) = key.iter().position(|byte| *byte <= ESCAPE) {
+        while let Some(at) = find_special(key) {
             value.extend_from_slice(&key[..at]);
             if key[at] == END {
                 key = &key[at + 1..];
@@ -147,7 +163,7 @@ mod tests {
         #[test]
         fn keys_keep_the_order_and_the_values(
             shared in vec(0u8..4, 0..16),
-            mut lists in vec(vec(vec(prop::sample::select(&b"\0\x01\x02a,="[..]), 0..4), 2), 8),
+            mut lists in vec(vec(vec(prop::sample::select(&b"\0\x01\x02\x80\x81\xffa,="[..]), 0..4), 2), 8),
         ) {
             lists.iter_mut().for_each(|values| values.insert(0, shared.clone()));
             let names = [&b"ba"[..], b"a", b"b"];
