@@ -4,10 +4,11 @@
 //! and looks up only the series that it has seen: first in the newest shard group, which nearly always has
 //! the point, and then the remaining ones in all older groups.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use hashbrown::HashSet;
 use tidemark_engine::data::TagFilter;
 use tidemark_memory::Reservation;
 
@@ -65,7 +66,7 @@ impl<'a, D: DataSource> Lookback<'a, D> {
     async fn read_ahead(&mut self) -> Result<()> {
         self.memory = Reservation::new(&self.context);
         // The earlier point of each series goes into an empty slot beside its oldest batch.
-        let (mut slots, mut missing, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
+        let (mut slots, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
         while bytes < self.bytes_max
             && missing.len() * self.earlier.dimensions.len() < TAG_VALUES_MAX
             && let Some(batch) = self.source.next_if(|_| true).await?
@@ -80,18 +81,29 @@ impl<'a, D: DataSource> Lookback<'a, D> {
             slots.push(Some(batch));
             if older.as_ref() != Some(&series) {
                 slots.insert(slot, None);
-                missing.insert(series, slot);
+                missing.push((series, slot));
             }
         }
+        // The series ascend or descend already, so this takes one pass.
+        missing.sort_unstable();
         let (mut ranges, mut is_exact) = (VecDeque::from(self.ranges()), false);
         while let Some(range) = ranges.pop_front().filter(|_| !missing.is_empty()) {
             let (mut plan, mut strays_left) = (self.earlier.clone(), missing.len());
-            restrict(&mut plan, range, &Vec::from_iter(missing.keys().map(Rc::as_ref)), is_exact);
+            restrict(
+                &mut plan,
+                range,
+                &Vec::from_iter(missing.iter().map(|(series, _)| &**series)),
+                is_exact,
+            );
             self.context.yield_if_due().await?;
-            let mut points = plan.open(self.storage, &self.context, 0);
+            let (mut points, mut expected) = (plan.open(self.storage, &self.context, 0), 0);
             while let Some(point) = points.next_boxed().await? {
-                match missing.remove(&point.series) {
-                    Some(slot) => slots[slot] = Some(point),
+                let found = match missing.get(expected) {
+                    Some((series, _)) if *series == point.series => Some(expected),
+                    _ => missing.binary_search_by(|(series, _)| series.cmp(&point.series)).ok(),
+                };
+                match found.filter(|at| slots[missing[*at].1].is_none()) {
+                    Some(at) => (slots[missing[at].1], expected) = (Some(point), at + 1),
                     None if is_exact => {}
                     None if strays_left > 0 => strays_left -= 1,
                     // Reading the series that the cheap filter admits costs more than the exact filter.
@@ -103,6 +115,7 @@ impl<'a, D: DataSource> Lookback<'a, D> {
                     }
                 }
             }
+            missing.retain(|(_, slot)| slots[*slot].is_none());
         }
         self.ready.extend(slots.into_iter().flatten());
         Ok(())
@@ -161,7 +174,13 @@ fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId], is_exact: 
 fn series_filter(keys: &[String], series: &[&SeriesId], is_exact: bool) -> TagFilter {
     let tags = keys.iter().map(String::as_bytes).enumerate();
     let sets = tags.filter(|(_, name)| *name != TagFilter::MEASUREMENT).map(|(at, name)| {
-        let values = BTreeSet::from_iter(series.iter().map(|it| &it.tags[at])).into_iter().cloned();
+        // Most tags have few values, which neighbors share. Only the distinct ones are worth sorting.
+        let mut values = Vec::from_iter(series.iter().map(|it| &it.tags[at]));
+        values.dedup();
+        let mut seen = HashSet::new();
+        values.retain(|value| seen.insert(*value));
+        values.sort_unstable();
+        let values = values.into_iter().cloned();
         TagFilter::Or(values.map(|value| TagFilter::Equal { name: name.to_vec(), value }).collect())
     });
     let runs = (is_exact && series.len() > 1).then(|| series.chunks(series.len().div_ceil(RUNS_MAX)));

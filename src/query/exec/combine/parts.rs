@@ -155,8 +155,9 @@ impl PartReader<'_> {
                 heads.extend(source.peek().await?.filter(|series| self.is_in_group(series)));
             }
             let Some(stored) = first_in_order(heads, self.plan) else { break };
+            let is_stored = |series: &SeriesId| std::ptr::eq(series, &*stored) || *series == *stored;
             for source in &mut order {
-                while let Some(batch) = source.next_if(|series| *series == *stored).await? {
+                while let Some(batch) = source.next_if(is_stored).await? {
                     counter.push(&batch.times, &batch.columns[0]).await?;
                 }
             }
