@@ -23,12 +23,22 @@ pub fn from_integer(value: i64) -> u64 {
     value as u64 ^ SIGN
 }
 
+#[inline(always)]
+pub(super) fn to_float(key: u64) -> f64 {
+    f64::from_bits(if key & SIGN == 0 { !key } else { key ^ SIGN })
+}
+
+#[inline(always)]
+pub(super) fn to_integer(key: u64) -> i64 {
+    (key ^ SIGN) as i64
+}
+
 /// Returns the value of a key, or `None` for strings.
 #[inline]
 pub fn to_value(key: u64, field_type: FieldType) -> Option<Value> {
     Some(match field_type {
-        FieldType::Float => Value::Float(f64::from_bits(if key & SIGN == 0 { !key } else { key ^ SIGN })),
-        FieldType::Integer => Value::Integer((key ^ SIGN) as i64),
+        FieldType::Float => Value::Float(to_float(key)),
+        FieldType::Integer => Value::Integer(to_integer(key)),
         FieldType::Unsigned => Value::Unsigned(key),
         FieldType::Boolean => Value::Boolean(key != 0),
         FieldType::String => return None,

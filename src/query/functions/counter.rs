@@ -4,16 +4,18 @@
 //! consists of points, or of [`Segment`]s that each lie within one window. A segment never spans a change of
 //! the schedule, or a gap of more than the maximum age.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 
 use tidemark_engine::data::binary::BinaryCodec;
-use tidemark_engine::data::{Column, ColumnData};
+use tidemark_engine::data::{Bitmap, Column, ColumnData};
 use tidemark_engine::scan::summary::Segment;
 use tidemark_influxql::duration::SECOND;
 use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use super::schedule::SelectedTime;
+use super::steps::steps;
+use super::window_map::WindowMap;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::window::{MAX_TIME, Windows, result_time};
@@ -80,7 +82,9 @@ pub(crate) struct Counter<'a, 'p> {
     previous: Option<(Segment, bool)>,
     /// The bounds of the current window, and the total of the current series in it.
     window: Option<((i64, i64), Total)>,
-    totals: BTreeMap<i64, Total>,
+    totals: WindowMap<Total>,
+    /// The length of `totals` when its memory was last checked.
+    checked_windows: usize,
 }
 
 impl<'a, 'p> Counter<'a, 'p> {
@@ -91,105 +95,146 @@ impl<'a, 'p> Counter<'a, 'p> {
         ascending: bool,
         context: &'a QueryContext,
     ) -> Self {
-        let (previous, window, totals) = Default::default();
-        Self { function, selected_time, windows, ascending, context, previous, window, totals }
+        let (previous, window, totals) = (None, None, WindowMap::new(ascending));
+        Self {
+            function,
+            selected_time,
+            windows,
+            ascending,
+            context,
+            previous,
+            window,
+            totals,
+            checked_windows: 0,
+        }
     }
 
     /// Adds the next numbers or [encoded segments](encode_segment) of the current series.
     pub(crate) async fn push(&mut self, times: &[i64], column: &Column) -> Result<()> {
         let selected = self.selected_time.as_ref().map(|it| it.schedule.condition.select(times, &[]));
-        for row in (0..times.len()).filter(|row| column.is_present(*row)) {
-            let segment = match &column.data {
-                ColumnData::String(encoded) => Segment::take(&mut encoded.get(row)).ok(),
-                _ => Segment::of(times, column, row..row + 1),
-            };
-            let Some(segment) = segment else { continue };
-            let is_selected = selected.as_ref().is_none_or(|selected| selected.get(row));
-            match (self.previous.replace((segment, is_selected)), self.ascending) {
-                (Some((previous, _)), true) => self.add_pair(previous, Some((segment, is_selected))).await?,
-                (None, true) => {}
-                (previous, false) => self.add_pair(segment, previous).await?,
+        for rows in steps(0..times.len()) {
+            if let CounterFunction::TimeWeightedMean(hold) = self.function {
+                for current in rows.clone().filter_map(|row| input_at(times, column, selected.as_ref(), row))
+                {
+                    let previous = self.previous.replace(current);
+                    if let (Some((earlier, _)), later) = self.in_time_order(previous, Some(current)) {
+                        self.add_held(hold, earlier, later.map(|(later, _)| later.first.0)).await?;
+                    }
+                    self.add_interior(&current, current.0.area);
+                }
+            } else {
+                self.add_steps(times, column, selected.as_ref(), rows.clone());
             }
-            if is_selected && segment.first.0 < segment.last.0 {
-                let is_mean = matches!(self.function, CounterFunction::TimeWeightedMean(_));
-                let (_, total) = self.open_window(segment.first.0)?;
-                total.amount += if is_mean { segment.area } else { segment.increase };
-                total.nanoseconds += segment.last.0.abs_diff(segment.first.0) as f64;
-            }
+            self.account_for(rows.len()).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn finish_series(&mut self) -> Result<()> {
-        if let Some((last, _)) = self.previous.take().filter(|_| self.ascending) {
-            self.add_pair(last, None).await?;
+    /// Adds the increases within and between the segments in `rows`.
+    fn add_steps(&mut self, times: &[i64], column: &Column, selected: Option<&Bitmap>, rows: Range<usize>) {
+        let mut previous = self.previous;
+        for row in rows {
+            let Some(current) = input_at(times, column, selected, row) else { continue };
+            if let Some(previous) = previous.replace(current)
+                && let ((earlier, _), (later, true)) = self.in_time_order(previous, current)
+            {
+                let (_, total) = self.open_window(later.first.0);
+                total.amount += earlier.step_to(&later);
+                total.nanoseconds += later.first.0.abs_diff(earlier.last.0) as f64;
+            }
+            self.add_interior(&current, current.0.increase);
         }
-        self.close_window()
+        self.previous = previous;
     }
 
-    /// Adds the gap between a segment and the one that follows it in time, if any.
-    async fn add_pair(&mut self, segment: Segment, next: Option<(Segment, bool)>) -> Result<()> {
-        if let CounterFunction::TimeWeightedMean(hold) = self.function {
-            let mut from = segment.last.0.max(self.windows.start);
-            let until = match next {
-                Some((next, _)) => hold.end(segment.last.0).min(next.first.0),
-                None => hold.end_of_last(segment.last.0),
-            };
-            // Without an end, the last value would outweigh all others.
-            while from < until && (next.is_some() || until <= MAX_TIME) {
-                let (end, _) = self.open_window(from)?;
-                // At a clock change, a window may not contain the time that it was computed for.
-                let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);
-                let nanoseconds = match &mut self.selected_time {
-                    Some(selected) => selected.within(from..to, self.context).await?,
-                    None => to.abs_diff(from),
-                };
-                if let Some((_, total)) = self.window.as_mut().filter(|_| nanoseconds > 0) {
-                    total.amount += segment.last_value() * nanoseconds as f64;
-                    total.nanoseconds += nanoseconds as f64;
-                }
-                from = to;
-                self.context.consume_cpu_budget(PAIR_NS).await?;
-            }
-        } else if let Some((next, true)) = next {
-            let (_, total) = self.open_window(next.first.0)?;
-            total.amount += segment.step_to(&next);
-            total.nanoseconds += next.first.0.abs_diff(segment.last.0) as f64;
+    fn in_time_order<T>(&self, previous: T, current: T) -> (T, T) {
+        if self.ascending { (previous, current) } else { (current, previous) }
+    }
+
+    /// Adds the `amount` between the first and the last point of a segment.
+    #[inline]
+    fn add_interior(&mut self, (segment, is_selected): &(Segment, bool), amount: f64) {
+        if *is_selected && segment.first.0 < segment.last.0 {
+            let (_, total) = self.open_window(segment.first.0);
+            total.amount += amount;
+            total.nanoseconds += segment.last.0.abs_diff(segment.first.0) as f64;
         }
-        self.context.consume_cpu_budget(PAIR_NS).await
+    }
+
+    pub(crate) async fn finish_series(&mut self) -> Result<()> {
+        if let Some((last, _)) = self.previous.take().filter(|_| self.ascending)
+            && let CounterFunction::TimeWeightedMean(hold) = self.function
+        {
+            self.add_held(hold, last, None).await?;
+        }
+        self.close_window();
+        self.account_for(1).await
+    }
+
+    /// Adds the last value of a segment for as long as it holds. `next` is the time of the next point.
+    async fn add_held(&mut self, hold: Hold, segment: Segment, next: Option<i64>) -> Result<()> {
+        let mut from = segment.last.0.max(self.windows.start);
+        let until = match next {
+            Some(next) => hold.end(segment.last.0).min(next),
+            None => hold.end_of_last(segment.last.0),
+        };
+        // Without an end, the last value would outweigh all others.
+        while from < until && (next.is_some() || until <= MAX_TIME) {
+            let (end, _) = self.open_window(from);
+            // At a clock change, a window may not contain the time that it was computed for.
+            let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);
+            let nanoseconds = match &mut self.selected_time {
+                Some(selected) => selected.within(from..to, self.context).await?,
+                None => to.abs_diff(from),
+            };
+            if let Some((_, total)) = self.window.as_mut().filter(|_| nanoseconds > 0) {
+                total.amount += segment.last_value() * nanoseconds as f64;
+                total.nanoseconds += nanoseconds as f64;
+            }
+            from = to;
+            self.account_for(1).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the cost of `pairs` pairs, and fails if the windows no longer fit in memory.
+    async fn account_for(&mut self, pairs: usize) -> Result<()> {
+        if std::mem::replace(&mut self.checked_windows, self.totals.len()) < self.totals.len() {
+            self.context.check_memory(self.totals.len() as u64 * WINDOW_BYTES)?;
+        }
+        self.context.consume_cpu_budget(PAIR_NS * pairs as u64).await
     }
 
     /// Returns the end and the total of the window that contains `time`.
-    fn open_window(&mut self, time: i64) -> Result<(i64, &mut Total)> {
+    #[inline]
+    fn open_window(&mut self, time: i64) -> (i64, &mut Total) {
         if self.windows.interval.is_some()
             && self.window.is_some_and(|((start, end), _)| !(start..end).contains(&time))
         {
-            self.close_window()?;
+            self.close_window();
         }
         let (bounds, total) =
             self.window.get_or_insert_with(|| (self.windows.bounds(time), Total::default()));
-        Ok((bounds.1, total))
+        (bounds.1, total)
     }
 
-    fn close_window(&mut self) -> Result<()> {
-        let Some(((start, _), Total { amount, nanoseconds })) = self.window.take() else { return Ok(()) };
+    fn close_window(&mut self) {
+        let Some(((start, _), Total { amount, nanoseconds })) = self.window.take() else { return };
         let amount = match self.function {
             CounterFunction::Increase => amount,
-            _ if nanoseconds == 0.0 => return Ok(()),
+            _ if nanoseconds == 0.0 => return,
             CounterFunction::Rate { unit } => amount / (nanoseconds / unit as f64),
             CounterFunction::TimeWeightedMean(_) => amount,
         };
-        let total = self.totals.entry(start).or_default();
+        let total = self.totals.get_or_default(start);
         total.amount += amount;
         total.nanoseconds += nanoseconds;
-        self.context.check_memory(self.totals.len() as u64 * WINDOW_BYTES)
     }
 
     /// Returns the results of the non-empty windows.
-    pub(crate) async fn finish(mut self) -> Result<Points> {
+    pub(crate) async fn finish(self) -> Result<Points> {
         let mut points = Points::empty(FieldType::Float, &[]).with_same_types(self.totals.len());
-        let pop = if self.ascending { BTreeMap::pop_first } else { BTreeMap::pop_last };
-        while let Some((start, total)) = pop(&mut self.totals) {
+        for (start, total) in self.totals.into_sorted() {
             let value = match self.function {
                 CounterFunction::TimeWeightedMean(_) => total.amount / total.nanoseconds,
                 _ => total.amount,
@@ -199,6 +244,21 @@ impl<'a, 'p> Counter<'a, 'p> {
         }
         Ok(points)
     }
+}
+
+/// Returns the segment in a row, and whether the schedule selects it.
+#[inline(always)]
+fn input_at(
+    times: &[i64],
+    column: &Column,
+    selected: Option<&Bitmap>,
+    row: usize,
+) -> Option<(Segment, bool)> {
+    let segment = match &column.data {
+        ColumnData::String(encoded) if column.is_present(row) => Segment::take(&mut encoded.get(row)).ok(),
+        _ => Segment::of_row(times, column, row),
+    };
+    Some((segment?, selected.is_none_or(|selected| selected.get(row))))
 }
 
 /// Turns a segment into a string, in which form it passes from one plan to another.

@@ -32,6 +32,7 @@ pub(crate) mod steps;
 pub(crate) mod table;
 pub(crate) mod technical;
 pub(crate) mod transform;
+mod window_map;
 
 use std::ops::Range;
 

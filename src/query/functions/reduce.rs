@@ -344,7 +344,7 @@ impl State {
             }
             Self::Segment(segment) => {
                 // One at a time, because the rows may descend.
-                let points = rows.filter_map(|row| Segment::of(times, values, row..row + 1));
+                let points = rows.filter_map(|row| Segment::of_row(times, values, row));
                 **segment = segment.take().into_iter().chain(points).reduce(Segment::join);
             }
             Self::Histogram(counts) => counts.add_rows(values, rows),

@@ -4,7 +4,7 @@ use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
 
 use crate::data::Window;
-use crate::data::binary::{BinaryCodec, Malformed, take_byte};
+use crate::data::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
 use crate::data::column_binary::{put_numbers, take_numbers};
 use crate::scan::request::{Derivation, Ranking, Selection};
 use crate::scan::summary::{Moments, Segment, Sketch, Summary, Sums, ValueCounts, WindowSummary};
@@ -50,22 +50,25 @@ impl BinaryCodec for Window {
 }
 
 impl BinaryCodec for Segment {
+    #[inline]
     fn put(&self, out: &mut Vec<u8>) {
-        self.field_type.put(out);
-        put_numbers(out, &[self.first.0 as u64, self.first.1, self.last.0 as u64, self.last.1]);
-        put_numbers(out, &[self.increase, self.area]);
+        let Self { field_type, first, last, increase, area } = *self;
+        field_type.put(out);
+        let words = [first.0 as u64, first.1, last.0 as u64, last.1, increase.to_bits(), area.to_bits()];
+        out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
     }
 
+    #[inline]
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let field_type = BinaryCodec::take(bytes)?;
-        let words: Vec<u64> = take_numbers(bytes, 6)?;
-        let [first, last] = [0, 2].map(|at| (words[at] as i64, words[at + 1]));
+        let (words, _) = take_bytes(bytes, size_of::<[u64; 6]>())?.as_chunks();
+        let word = |at: usize| u64::from_le_bytes(words[at]);
         Ok(Self {
             field_type,
-            first,
-            last,
-            increase: f64::from_bits(words[4]),
-            area: f64::from_bits(words[5]),
+            first: (word(0) as i64, word(1)),
+            last: (word(2) as i64, word(3)),
+            increase: f64::from_bits(word(4)),
+            area: f64::from_bits(word(5)),
         })
     }
 }

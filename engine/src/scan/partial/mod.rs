@@ -132,7 +132,9 @@ impl PartialTable {
         }
         for summary in &mut self.summaries {
             let column = &columns[self.calls[summary.call].column];
-            self.runs.iter().for_each(|run| summary.add_rows(run.slot, times, column, run.rows.clone()));
+            for run in &self.runs {
+                summary.add_rows(run.slot, run.window.0, times, column, run.rows.clone());
+            }
         }
     }
 
@@ -160,7 +162,7 @@ impl PartialTable {
     pub(crate) fn add_call_rows(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
         self.states[call].add_rows(slot, times, column, 0..times.len());
         if let Ok(at) = self.summaries.binary_search_by_key(&call, |summary| summary.call) {
-            self.summaries[at].add_rows(slot, times, column, 0..times.len());
+            self.summaries[at].add_rows(slot, self.slots.starts[slot], times, column, 0..times.len());
         }
     }
 

@@ -13,6 +13,8 @@ use crate::task::YieldBudget;
 const SUMMARY_CHUNK_BYTES: usize = 256 << 10;
 /// Approximate cost in nanoseconds of finishing the summaries of a window.
 const SUMMARY_NS: u64 = 1_000;
+/// The same for a segment, which is only passed on.
+const SEGMENT_NS: u64 = 20;
 
 impl PartialTable {
     /// Returns the chunks of a table with one tag set: its summaries, and then its windows in scan order.
@@ -41,6 +43,13 @@ impl PartialTable {
         }
         let (mut summaries, mut bytes) = (Vec::new(), 0);
         for builder in &mut self.summaries {
+            if let Some(chunks) = builder.take_finished() {
+                for summaries in chunks {
+                    yield_budget.consume(SUMMARY_NS + SEGMENT_NS * summaries.len() as u64).await;
+                    out.push_back(ScanChunk::Summaries { groups: Groups::one(group, 0), summaries });
+                }
+                continue;
+            }
             let call = builder.call as u32;
             for (slot, &window) in self.slots.starts.iter().enumerate() {
                 let mut cost_ns = SUMMARY_NS;

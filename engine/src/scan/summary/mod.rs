@@ -9,8 +9,6 @@ mod value_counts;
 
 use std::ops::Range;
 
-use smallvec::SmallVec;
-
 pub use self::moments::Moments;
 pub(crate) use self::moments::Sums;
 pub use self::segment::Segment;
@@ -18,6 +16,7 @@ pub use self::sketch::Sketch;
 use self::sketch::SketchSlots;
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
+use super::chunk::CHUNK_ROWS;
 use super::request::PartialKind;
 use crate::data::{Column, ColumnData, kernel};
 use crate::task::YieldBudget;
@@ -46,6 +45,7 @@ impl Summary {
     }
 
     /// Returns the size-dependent cost of finishing or merging the summary, in nanoseconds.
+    #[inline]
     pub fn variable_cost_ns(&self) -> u64 {
         if let Self::Sketch(sketch) = self { sketch.cost_ns() } else { 0 }
     }
@@ -89,7 +89,8 @@ enum Slots {
         floats: Vec<f64>,
     },
     Values(Vec<ValueCollector>),
-    Segments(Vec<SmallVec<[Segment; 1]>>),
+    /// Segments are not merged here, so each is finished at once. They are kept in chunks.
+    Segments(Vec<Vec<WindowSummary>>),
     Sketches(SketchSlots),
 }
 
@@ -113,23 +114,31 @@ impl SummaryBuilder {
         match &mut self.slots {
             Slots::Moments { moments, .. } => moments.clear(),
             Slots::Values(collectors) => collectors.clear(),
-            Slots::Segments(segments) => segments.clear(),
+            Slots::Segments(chunks) => chunks.clear(),
             Slots::Sketches(sketches) => *sketches = SketchSlots::new(kind == PartialKind::SketchUnion),
         }
     }
 
+    #[inline]
     pub(super) fn add_slot(&mut self) {
-        self.bytes += size_of::<ValueCollector>() + size_of::<WindowSummary>();
         match &mut self.slots {
             Slots::Moments { moments, .. } => moments.push(Moments::default()),
             Slots::Values(collectors) => collectors.push(ValueCollector::default()),
-            Slots::Segments(segments) => segments.push(SmallVec::new()),
+            Slots::Segments(_) => return,
             Slots::Sketches(sketches) => sketches.add_slot(),
         }
+        self.bytes += size_of::<ValueCollector>() + size_of::<WindowSummary>();
     }
 
-    /// Adds rows to any kind of summary except a sketch.
-    pub(super) fn add_rows(&mut self, slot: usize, times: &[i64], column: &Column, rows: Range<usize>) {
+    /// Adds rows to any kind of summary except a sketch. `window` is the start of the slot's window.
+    pub(super) fn add_rows(
+        &mut self,
+        slot: usize,
+        window: i64,
+        times: &[i64],
+        column: &Column,
+        rows: Range<usize>,
+    ) {
         match &mut self.slots {
             Slots::Moments { moments, floats } => {
                 let times = rows.clone().filter(|row| column.is_present(*row)).map(|row| times[row]);
@@ -142,9 +151,15 @@ impl SummaryBuilder {
                 collectors[slot].add(column, rows);
                 self.bytes += collectors[slot].bytes();
             }
-            Slots::Segments(segments) => {
-                segments[slot].extend(Segment::of(times, column, rows));
-                self.bytes += size_of::<Segment>() + size_of::<WindowSummary>();
+            Slots::Segments(chunks) => {
+                let Some(summary) = Segment::of(times, column, rows).map(Summary::Segment) else { return };
+                let summary = WindowSummary { call: self.call as u32, window, summary };
+                match chunks.last_mut().filter(|last| last.len() < CHUNK_ROWS) {
+                    Some(last) => last.push(summary),
+                    None => chunks.push(vec![summary]),
+                }
+                // A chunk grows by doubling.
+                self.bytes += 2 * size_of::<WindowSummary>();
             }
             Slots::Sketches(_) => {}
         }
@@ -163,6 +178,11 @@ impl SummaryBuilder {
         self.bytes += sketches.bytes(slot);
     }
 
+    /// Takes all summaries in chunks, unless they need [`Self::finish_slot`].
+    pub(super) fn take_finished(&mut self) -> Option<impl Iterator<Item = Vec<WindowSummary>>> {
+        if let Slots::Segments(chunks) = &mut self.slots { Some(chunks.drain(..)) } else { None }
+    }
+
     /// Passes the summaries of a slot to `emit`.
     pub(super) fn finish_slot(&mut self, slot: usize, mut emit: impl FnMut(Summary)) {
         match &mut self.slots {
@@ -170,7 +190,7 @@ impl SummaryBuilder {
             Slots::Values(collectors) => {
                 std::mem::take(&mut collectors[slot]).finish().map(Summary::Values).for_each(emit);
             }
-            Slots::Segments(segments) => segments[slot].drain(..).map(Summary::Segment).for_each(emit),
+            Slots::Segments(_) => {}
             Slots::Sketches(sketches) => sketches.finish_slot(slot).into_iter().for_each(emit),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tidemark_model::{FieldType, Value};
+use tidemark_model::FieldType;
 
 use crate::data::{Column, ColumnData, kernel};
 use crate::scan::order_key;
@@ -39,12 +39,15 @@ macro_rules! number {
     ($type:ty, $field_type:ident, $key:expr, $distance:expr) => {
         impl Number for $type {
             const TYPE: FieldType = FieldType::$field_type;
+            #[inline]
             fn key(self) -> u64 {
                 $key(self)
             }
+            #[inline]
             fn to_float(self) -> f64 {
                 self as f64
             }
+            #[inline]
             fn distance(self, larger: Self) -> f64 {
                 $distance(larger, self) as f64
             }
@@ -57,6 +60,7 @@ number!(u64, Unsigned, std::convert::identity, u64::abs_diff);
 
 impl Segment {
     /// Summarizes rows in ascending time order. Returns `None` if they hold no number.
+    #[inline]
     pub fn of(times: &[i64], column: &Column, rows: Range<usize>) -> Option<Self> {
         match &column.data {
             ColumnData::Float(values) => Self::of_numbers(times, values, column, rows),
@@ -66,6 +70,21 @@ impl Segment {
         }
     }
 
+    /// Returns the segment of a single point, or `None` if the row holds no number.
+    #[inline]
+    pub fn of_row(times: &[i64], column: &Column, row: usize) -> Option<Self> {
+        let (field_type, key) = match &column.data {
+            _ if !column.is_present(row) => return None,
+            ColumnData::Float(values) => (FieldType::Float, values[row].key()),
+            ColumnData::Integer(values) => (FieldType::Integer, values[row].key()),
+            ColumnData::Unsigned(values) => (FieldType::Unsigned, values[row].key()),
+            ColumnData::Boolean(_) | ColumnData::String(_) => return None,
+        };
+        let point = (times[row], key);
+        Some(Self { field_type, first: point, last: point, increase: 0.0, area: 0.0 })
+    }
+
+    #[inline]
     fn of_numbers<T: Number>(
         times: &[i64],
         values: &[T],
@@ -96,29 +115,31 @@ impl Segment {
     }
 
     /// Returns the step from the last point to the first point of `later`.
+    #[inline]
     pub fn step_to(&self, later: &Self) -> f64 {
-        match (self.value(self.last), later.value(later.first)) {
-            (Some(Value::Integer(from)), Some(Value::Integer(to))) => from.step_to(to),
-            (Some(Value::Unsigned(from)), Some(Value::Unsigned(to))) => from.step_to(to),
-            (from, to) => to_float(from).step_to(to_float(to)),
+        let (from, to) = (self.last.1, later.first.1);
+        match (self.field_type, later.field_type) {
+            (FieldType::Integer, FieldType::Integer) => {
+                order_key::to_integer(from).step_to(order_key::to_integer(to))
+            }
+            (FieldType::Unsigned, FieldType::Unsigned) => from.step_to(to),
+            _ => self.value(from).step_to(later.value(to)),
         }
     }
 
+    #[inline]
     pub fn last_value(&self) -> f64 {
-        to_float(self.value(self.last))
+        self.value(self.last.1)
     }
 
-    fn value(&self, (_, key): (i64, u64)) -> Option<Value> {
-        order_key::to_value(key, self.field_type)
-    }
-}
-
-fn to_float(value: Option<Value>) -> f64 {
-    match value {
-        Some(Value::Float(value)) => value,
-        Some(Value::Integer(value)) => value as f64,
-        Some(Value::Unsigned(value)) => value as f64,
-        _ => f64::NAN,
+    #[inline]
+    fn value(&self, key: u64) -> f64 {
+        match self.field_type {
+            FieldType::Float => order_key::to_float(key),
+            FieldType::Integer => order_key::to_integer(key) as f64,
+            FieldType::Unsigned => key as f64,
+            FieldType::Boolean | FieldType::String => f64::NAN,
+        }
     }
 }
 
@@ -134,6 +155,7 @@ mod tests {
         let whole = of(0..5);
         assert_eq!((whole.increase, whole.area), (12.0, 132.0));
         for split in 1..5 {
+            assert_eq!(Segment::of_row(&times, &column, split), Some(of(split..split + 1)));
             assert_eq!(of(0..split).join(of(split..5)), whole);
             assert_eq!(of(split..5).join(of(0..split)), whole);
         }

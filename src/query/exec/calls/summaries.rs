@@ -1,24 +1,31 @@
 //! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())`, segments and sketches from the
 //! cores' summaries. Moments and values give a null for a window without a result.
 
+use std::ops::Range;
+
+use tidemark_engine::data::binary::BinaryCodec;
+use tidemark_engine::data::{Column, ColumnData, StringColumn};
 use tidemark_engine::scan::order_key;
 use tidemark_engine::scan::summary::{Moments, Segment, Sketch, ValueCounts};
+use tidemark_engine::task::{YieldBudget, sorted};
 use tidemark_model::{FieldType, Value};
 
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
 use crate::functions::Points;
-use crate::functions::counter::encode_segment;
 use crate::functions::distribution::{self, Frequencies};
 use crate::functions::histogram::Histogram;
 use crate::functions::hll::SketchAggregate;
 use crate::functions::reduce::Reduce;
 use crate::functions::statistics::{median_of, median_positions, percentile_position};
+use crate::functions::steps::{collect, in_steps, steps};
 use crate::window::result_time;
 
 /// Estimated fixed cost of a window, in nanoseconds.
 const WINDOW_NS: u64 = 200;
+/// Estimated cost of joining or encoding a segment, in nanoseconds.
+const SEGMENT_NS: u64 = 20;
 
 pub(super) async fn from_moments(
     windows: &[i64],
@@ -54,21 +61,49 @@ pub(super) async fn from_segments(
     partials: &MergedPartials,
     context: &QueryContext,
 ) -> Result<Option<Points>> {
-    let mut joined: Vec<Option<Segment>> = vec![None; partials.windows.len()];
-    for &(row, segment) in partials.segments.values() {
-        joined[row] = match joined[row] {
-            Some(earlier) if earlier.last.0 >= segment.first.0 => return Ok(None),
-            Some(earlier) => Some(earlier.join(segment)),
-            None => Some(segment),
-        };
-        context.consume_cpu_budget(WINDOW_NS).await?;
+    let MergedPartials { windows, segments, .. } = partials;
+    let mut joined = join_in_order(partials, |at| at, context).await?;
+    // The parts of a window can come from several cores, in any order.
+    if joined.is_none() {
+        let order = collect(segments.len(), context, |at| (segments[at].1.first.0, at)).await?;
+        let order = sorted(order, &YieldBudget::new()).await;
+        joined = join_in_order(partials, |at| order[at].1, context).await?;
     }
-    let mut points = Points::empty(FieldType::String, &[]);
-    for (start, segment) in partials.windows.iter().zip(joined) {
-        points.push(result_time(*start), segment.map(encode_segment));
-        context.consume_cpu_budget(WINDOW_NS).await?;
+    let Some(joined) = joined else { return Ok(None) };
+    let (mut times, mut encoded) = (Vec::with_capacity(windows.len()), StringColumn::default());
+    encoded.ends.reserve(windows.len());
+    encoded.bytes.reserve(size_of::<Segment>() * windows.len());
+    let encode = |rows: Range<usize>| {
+        for (start, segment) in rows.filter_map(|row| Some((windows[row], joined[row].as_ref()?))) {
+            times.push(result_time(start));
+            segment.put(&mut encoded.bytes);
+            encoded.ends.push(encoded.bytes.len() as u32);
+        }
+    };
+    in_steps(windows.len(), SEGMENT_NS, context, encode).await?;
+    let values = Column { data: ColumnData::String(encoded), present: None };
+    Ok(Some(Points { times, values, aux: Vec::new() }))
+}
+
+/// Joins the segments at the indexes `order(0)`, `order(1)` and so on. Returns `None` unless those of each
+/// window follow each other in time.
+async fn join_in_order(
+    MergedPartials { windows, segments, .. }: &MergedPartials,
+    order: impl Fn(usize) -> usize,
+    context: &QueryContext,
+) -> Result<Option<Vec<Option<Segment>>>> {
+    let mut joined: Vec<Option<Segment>> = collect(windows.len(), context, |_| None).await?;
+    for step in steps(0..segments.len()) {
+        for (row, segment) in step.clone().map(|at| &segments[order(at)]) {
+            match &mut joined[*row] {
+                Some(earlier) if earlier.last.0 >= segment.first.0 => return Ok(None),
+                Some(earlier) => *earlier = earlier.join(*segment),
+                empty => *empty = Some(*segment),
+            }
+        }
+        context.consume_cpu_budget(SEGMENT_NS * step.len() as u64).await?;
     }
-    Ok(Some(points))
+    Ok(Some(joined))
 }
 
 /// Returns `None` if the results depend on the order of the rows. [`Reduce::Count`] counts distinct values.
@@ -130,4 +165,31 @@ pub(super) async fn from_values(
         points.push(result_time(*start), value);
     }
     Ok(Some(points))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use super::*;
+    use crate::Limits;
+    use crate::functions::counter::encode_segment;
+
+    #[test]
+    fn segments_join_in_time_order_unless_they_overlap() {
+        let column = Column { data: ColumnData::Integer(vec![5, 8, 2, 3, 9, 11]), present: None };
+        let of = |rows| Segment::of(&[0, 1, 2, 3, 4, 5], &column, rows).expect("no numbers");
+        let check = |arrivals: [Range<usize>; 3], expected: Option<Segment>| {
+            let segments = arrivals.map(|rows| (0, of(rows))).into();
+            let partials = MergedPartials { windows: vec![0], segments, ..MergedPartials::default() };
+            let joined = block_on(from_segments(&partials, &QueryContext::new(Limits::default())));
+            let joined = joined.expect("failed to join").and_then(|points| points.values.get(0));
+            assert_eq!(joined, expected.map(encode_segment));
+        };
+        check([0..2, 2..4, 4..6], Some(of(0..6)));
+        check([0..2, 4..6, 2..4], Some(of(0..6)));
+        check([4..6, 2..4, 0..2], Some(of(0..6)));
+        check([0..2, 4..6, 2..5], None);
+        check([0..1, 0..1, 1..6], None);
+    }
 }

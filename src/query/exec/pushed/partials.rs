@@ -1,7 +1,5 @@
 //! Merges the partial aggregates that the cores have computed for the same tag sets.
 
-use std::collections::BTreeMap;
-
 use tidemark_engine::scan::merge_partials;
 use tidemark_engine::scan::request::{Groups, PartialCall, PartialColumn, PartialKind, ScanChunk};
 use tidemark_engine::scan::summary::{Moments, Segment, Sketch, Summary, ValueCounts, WindowSummary};
@@ -27,8 +25,8 @@ pub(crate) struct MergedPartials {
     pub moments: Vec<Vec<Moments>>,
     pub values: Vec<Vec<Vec<ValueCounts>>>,
     pub sketches: Vec<Vec<Option<Sketch>>>,
-    /// The segments of the plan's only call and their rows, by first timestamp and order of arrival.
-    pub segments: BTreeMap<(i64, usize), (usize, Segment)>,
+    /// The segments of the plan's only call and their rows, in order of arrival.
+    pub segments: Vec<(usize, Segment)>,
 }
 
 impl MergedPartials {
@@ -83,6 +81,10 @@ impl MergedPartials {
             merged.values.resize_with(calls.len(), Vec::new);
             merged.sketches.resize_with(calls.len(), Vec::new);
         }
+        if calls.iter().any(|call| call.kind == PartialKind::Segments) {
+            merged.segments.reserve_exact(summaries.iter().map(Vec::len).sum());
+        }
+        let (mut parts, mut rows) = (WindowFinder::new(plan), WindowFinder::new(plan));
         for WindowSummary { call, window, summary } in summaries.into_iter().flatten() {
             if matches!(summary, Summary::InvalidSketch) {
                 return Ok(None);
@@ -90,10 +92,10 @@ impl MergedPartials {
             let cost_ns = WINDOW_NS + summary.variable_cost_ns();
             let window = match &subdivision {
                 _ if plan.windows.interval.is_none() => Some(plan.read_range.0),
-                Some((windows, starts)) => find_window(plan, windows, window).map(|row| starts[row]),
+                Some((windows, starts)) => parts.find(windows, window).map(|row| starts[row]),
                 None => Some(window),
             };
-            if let Some(row) = window.and_then(|window| find_window(plan, &merged.windows, window)) {
+            if let Some(row) = window.and_then(|window| rows.find(&merged.windows, window)) {
                 merged.add_summary(call as usize, row, summary);
             }
             context.consume_cpu_budget(cost_ns).await?;
@@ -137,11 +139,10 @@ impl MergedPartials {
         })
     }
 
+    #[inline]
     fn add_summary(&mut self, call: usize, row: usize, summary: Summary) {
         match summary {
-            Summary::Segment(segment) => {
-                self.segments.insert((segment.first.0, self.segments.len()), (row, segment));
-            }
+            Summary::Segment(segment) => self.segments.push((row, segment)),
             Summary::Sketch(sketch) => {
                 self.sketches[call].resize(self.windows.len(), None);
                 match &mut self.sketches[call][row] {
@@ -176,8 +177,25 @@ async fn merge_parts(
     Box::pin(merge_partials(&kinds, descending, &parts, &YieldBudget::new())).await
 }
 
-fn find_window(plan: &Plan, windows: &[i64], start: i64) -> Option<usize> {
-    windows.binary_search_by(|other| if plan.ascending { other.cmp(&start) } else { start.cmp(other) }).ok()
+/// Searches a list of windows, which are usually asked for in ascending order.
+struct WindowFinder {
+    ascending: bool,
+    expected_row: usize,
+}
+
+impl WindowFinder {
+    fn new(plan: &Plan) -> Self {
+        Self { ascending: plan.ascending, expected_row: 0 }
+    }
+
+    #[inline]
+    fn find(&mut self, windows: &[i64], start: i64) -> Option<usize> {
+        let order = |other: &i64| if self.ascending { other.cmp(&start) } else { start.cmp(other) };
+        let is_expected = windows.get(self.expected_row) == Some(&start);
+        let row = if is_expected { self.expected_row } else { windows.binary_search_by(order).ok()? };
+        self.expected_row = if self.ascending { row + 1 } else { row.saturating_sub(1) };
+        Some(row)
+    }
 }
 
 /// Returns the start of the query's window for each of `times`. Returns `None` unless those windows are
