@@ -102,6 +102,10 @@ impl<D: DataSource> RowStream for PlanStream<'_, D> {
         Box::pin(self.next())
     }
 
+    fn next_run_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+        Box::pin(self.next_run())
+    }
+
     fn take_ready(&mut self, tags: &[Vec<u8>]) -> Option<RowBatch> {
         let (batch, next) = self.run.as_mut()?;
         let run = batch.run.as_ref()?;

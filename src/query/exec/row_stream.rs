@@ -10,6 +10,11 @@ pub(crate) trait RowStream {
     /// Returns the next batch. Boxing keeps the large future out of the caller's.
     fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>>;
 
+    /// Returns the next batch, which may be a run. Do not mix with [`Self::next_boxed`].
+    fn next_run_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+        self.next_boxed()
+    }
+
     /// Returns the next series that are already computed and whose tags begin with `tags`, as one batch.
     fn take_ready(&mut self, _tags: &[Vec<u8>]) -> Option<RowBatch> {
         None

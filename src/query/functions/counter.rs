@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use tidemark_engine::data::binary::BinaryCodec;
-use tidemark_engine::data::{Bitmap, Column, ColumnData};
+use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::summary::Segment;
 use tidemark_influxql::duration::SECOND;
 use tidemark_model::{FieldType, Value};
@@ -110,12 +110,15 @@ impl<'a, 'p> Counter<'a, 'p> {
     }
 
     /// Adds the next numbers or [encoded segments](encode_segment) of the current series.
-    pub(crate) async fn push(&mut self, times: &[i64], column: &Column) -> Result<()> {
-        let selected = self.selected_time.as_ref().map(|it| it.schedule.condition.select(times, &[]));
-        for rows in steps(0..times.len()) {
+    pub(crate) async fn push(&mut self, times: &[i64], column: &Column, rows: Range<usize>) -> Result<()> {
+        for rows in steps(rows) {
+            let selected =
+                self.selected_time.as_ref().map(|it| it.schedule.condition.select(&times[rows.clone()], &[]));
+            let is_selected = |row| selected.as_ref().is_none_or(|selected| selected.get(row - rows.start));
+            let input =
+                rows.clone().filter_map(|row| Some((segment_at(times, column, row)?, is_selected(row))));
             if let CounterFunction::TimeWeightedMean(hold) = self.function {
-                for current in rows.clone().filter_map(|row| input_at(times, column, selected.as_ref(), row))
-                {
+                for current in input {
                     let previous = self.previous.replace(current);
                     if let (Some((earlier, _)), later) = self.in_time_order(previous, Some(current)) {
                         self.add_held(hold, earlier, later.map(|(later, _)| later.first.0)).await?;
@@ -123,18 +126,17 @@ impl<'a, 'p> Counter<'a, 'p> {
                     self.add_interior(&current, current.0.area);
                 }
             } else {
-                self.add_steps(times, column, selected.as_ref(), rows.clone());
+                self.add_steps(input);
             }
             self.account_for(rows.len()).await?;
         }
         Ok(())
     }
 
-    /// Adds the increases within and between the segments in `rows`.
-    fn add_steps(&mut self, times: &[i64], column: &Column, selected: Option<&Bitmap>, rows: Range<usize>) {
+    /// Adds the increases within and between segments, each of which comes with whether it is selected.
+    fn add_steps(&mut self, input: impl Iterator<Item = (Segment, bool)>) {
         let mut previous = self.previous;
-        for row in rows {
-            let Some(current) = input_at(times, column, selected, row) else { continue };
+        for current in input {
             if let Some(previous) = previous.replace(current)
                 && let ((earlier, _), (later, true)) = self.in_time_order(previous, current)
             {
@@ -147,6 +149,7 @@ impl<'a, 'p> Counter<'a, 'p> {
         self.previous = previous;
     }
 
+    #[inline]
     fn in_time_order<T>(&self, previous: T, current: T) -> (T, T) {
         if self.ascending { (previous, current) } else { (current, previous) }
     }
@@ -246,19 +249,12 @@ impl<'a, 'p> Counter<'a, 'p> {
     }
 }
 
-/// Returns the segment in a row, and whether the schedule selects it.
 #[inline(always)]
-fn input_at(
-    times: &[i64],
-    column: &Column,
-    selected: Option<&Bitmap>,
-    row: usize,
-) -> Option<(Segment, bool)> {
-    let segment = match &column.data {
+fn segment_at(times: &[i64], column: &Column, row: usize) -> Option<Segment> {
+    match &column.data {
         ColumnData::String(encoded) if column.is_present(row) => Segment::take(&mut encoded.get(row)).ok(),
         _ => Segment::of_row(times, column, row),
-    };
-    Some((segment?, selected.is_none_or(|selected| selected.get(row))))
+    }
 }
 
 /// Turns a segment into a string, in which form it passes from one plan to another.

@@ -66,6 +66,14 @@ fn results_do_not_depend_on_the_tag_sets_in_a_chunk() {
         queries.push(format!("SELECT {outer} FROM ({}) GROUP BY r", select("difference(v) AS d", ", r")));
     }
     queries.push(format!("SELECT sum(d) FROM ({}) WHERE d > 0", select("difference(v) AS d", "")));
+    // Counters read the stored series of a group, and their earlier points, from runs.
+    for condition in ["", "AND date_part('second', time) != 30"] {
+        let query = format!(
+            "SELECT rate(v), increase(w), time_weighted_mean(v) FROM m \
+             WHERE time >= 20s AND time < 60s {condition} GROUP BY r, time(10s)"
+        );
+        queries.push(query);
+    }
     let clauses = ["", "ORDER BY time DESC", "LIMIT 2 OFFSET 1", "ORDER BY time DESC LIMIT 2 SLIMIT 12"];
     for variant in 0..4 {
         let mut source = hosts(variant == 1);

@@ -6,17 +6,15 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::rc::Rc;
 
 use hashbrown::HashSet;
 use tidemark_engine::data::TagFilter;
 use tidemark_memory::Reservation;
 
+use super::slices::{SLICE_NS, Slice, SliceCursor, SliceSource};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::exec::row_stream::{Cursor, RowStream};
 use crate::plan::{Plan, PlannedSource};
-use crate::rows::{RowBatch, SeriesId, column_bytes};
 use crate::source::DataSource;
 use crate::window::time_range;
 
@@ -34,22 +32,21 @@ const BATCH_BYTES: usize = 512;
 const TAG_COPIES: usize = 4;
 
 pub(super) struct Lookback<'a, D> {
-    source: Cursor<'a>,
+    source: SliceCursor<'a>,
     /// Returns the last earlier point of every series. Has the same dimensions as `source`.
     earlier: &'a Plan,
     storage: &'a D,
     context: QueryContext,
     bytes_max: u64,
-    /// The series of the last batch from `source`.
-    previous: Option<Rc<SeriesId>>,
-    ready: VecDeque<RowBatch>,
+    /// The last slice from `source`.
+    previous: Option<Slice>,
     memory: Reservation<QueryContext>,
 }
 
 impl<'a, D: DataSource> Lookback<'a, D> {
     /// `part_count` is the number of streams that may read ahead at once.
     pub(super) fn new(
-        source: Cursor<'a>,
+        source: SliceCursor<'a>,
         earlier: &'a Plan,
         storage: &'a D,
         context: QueryContext,
@@ -60,47 +57,51 @@ impl<'a, D: DataSource> Lookback<'a, D> {
             budget => budget.div_ceil(BUDGET_DIVISOR * part_count as u64).min(READ_AHEAD_BYTES_MAX),
         };
         let memory = Reservation::new(&context);
-        Self { source, earlier, storage, context, bytes_max, previous: None, ready: VecDeque::new(), memory }
+        Self { source, earlier, storage, context, bytes_max, previous: None, memory }
     }
 
-    async fn read_ahead(&mut self) -> Result<()> {
+    async fn read_ahead(&mut self) -> Result<VecDeque<Slice>> {
         self.memory = Reservation::new(&self.context);
-        // The earlier point of each series goes into an empty slot beside its oldest batch.
+        // The earlier point of each series goes into an empty slot beside its oldest rows.
         let (mut slots, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
         while bytes < self.bytes_max
             && missing.len() * self.earlier.dimensions.len() < TAG_VALUES_MAX
-            && let Some(batch) = self.source.next_if(|_| true).await?
+            && let Some(slice) = self.source.next_if(|_| true).await?
         {
-            let (series, size) = (batch.series.clone(), self.bytes_for(&batch));
+            let size = self.bytes_for(&slice);
             self.memory.grow(size)?;
             bytes += size;
             let (older, slot) = match self.earlier.ascending {
-                true => (self.previous.replace(series.clone()), slots.len()),
-                false => (self.source.peek().await?, slots.len() + 1),
+                true => (self.previous.replace(slice.clone()), slots.len()),
+                false => (self.source.peek().await?.cloned(), slots.len() + 1),
             };
-            slots.push(Some(batch));
-            if older.as_ref() != Some(&series) {
+            slots.push(Some(slice.clone()));
+            if older.is_none_or(|older| !older.is_same_series(&slice)) {
                 slots.insert(slot, None);
-                missing.push((series, slot));
+                missing.push((slice, slot));
             }
+            self.context.consume_cpu_budget(SLICE_NS).await?;
         }
-        // The series ascend or descend already, so this takes one pass.
-        missing.sort_unstable();
+        if !self.earlier.ascending {
+            missing.reverse();
+        }
+        self.look_up(missing, &mut slots).await?;
+        Ok(slots.into_iter().flatten().collect())
+    }
+
+    /// Puts the earlier point of each series into its slot, if it has one. The series must ascend.
+    async fn look_up(&mut self, mut missing: Vec<(Slice, usize)>, slots: &mut [Option<Slice>]) -> Result<()> {
         let (mut ranges, mut is_exact) = (VecDeque::from(self.ranges()), false);
         while let Some(range) = ranges.pop_front().filter(|_| !missing.is_empty()) {
-            let (mut plan, mut strays_left) = (self.earlier.clone(), missing.len());
-            restrict(
-                &mut plan,
-                range,
-                &Vec::from_iter(missing.iter().map(|(series, _)| &**series)),
-                is_exact,
-            );
+            let (mut plan, mut strays_left, mut expected) = (self.earlier.clone(), missing.len(), 0);
+            restrict(&mut plan, range, &Vec::from_iter(missing.iter().map(|(series, _)| series)), is_exact);
             self.context.yield_if_due().await?;
-            let (mut points, mut expected) = (plan.open(self.storage, &self.context, 0), 0);
-            while let Some(point) = points.next_boxed().await? {
+            let mut points = SliceCursor::new(plan.open(self.storage, &self.context, 0));
+            while let Some(point) = points.next_if(|_| true).await? {
+                self.context.consume_cpu_budget(SLICE_NS).await?;
                 let found = match missing.get(expected) {
-                    Some((series, _)) if *series == point.series => Some(expected),
-                    _ => missing.binary_search_by(|(series, _)| series.cmp(&point.series)).ok(),
+                    Some((series, _)) if series.is_same_series(&point) => Some(expected),
+                    _ => missing.binary_search_by(|(series, _)| series.compare_series(&point)).ok(),
                 };
                 match found.filter(|at| slots[missing[*at].1].is_none()) {
                     Some(at) => (slots[missing[at].1], expected) = (Some(point), at + 1),
@@ -108,7 +109,7 @@ impl<'a, D: DataSource> Lookback<'a, D> {
                     None if strays_left > 0 => strays_left -= 1,
                     // Reading the series that the cheap filter admits costs more than the exact filter.
                     None => {
-                        self.memory.grow(bytes)?;
+                        self.memory.grow(self.memory.bytes())?;
                         ranges.push_front(range);
                         is_exact = true;
                         break;
@@ -117,15 +118,13 @@ impl<'a, D: DataSource> Lookback<'a, D> {
             }
             missing.retain(|(_, slot)| slots[*slot].is_none());
         }
-        self.ready.extend(slots.into_iter().flatten());
         Ok(())
     }
 
-    fn bytes_for(&self, batch: &RowBatch) -> u64 {
-        let tags = self.earlier.dimensions.iter().zip(&batch.series.tags);
+    fn bytes_for(&self, slice: &Slice) -> u64 {
+        let tags = self.earlier.dimensions.iter().zip(slice.tags());
         let tags: usize = tags.map(|(name, value)| size_of::<TagFilter>() + name.len() + value.len()).sum();
-        (BATCH_BYTES + TAG_COPIES * tags + size_of_val(&batch.times[..])) as u64
-            + batch.columns.iter().map(column_bytes).sum::<u64>()
+        (BATCH_BYTES + TAG_COPIES * tags) as u64 + slice.row_bytes()
     }
 
     /// Returns the inclusive time ranges to search, newest first.
@@ -139,19 +138,14 @@ impl<'a, D: DataSource> Lookback<'a, D> {
     }
 }
 
-impl<D: DataSource> RowStream for Lookback<'_, D> {
-    fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
-        Box::pin(async {
-            if self.ready.is_empty() {
-                Box::pin(self.read_ahead()).await?;
-            }
-            Ok(self.ready.pop_front())
-        })
+impl<D: DataSource> SliceSource for Lookback<'_, D> {
+    fn next_slices(&mut self) -> Pin<Box<dyn Future<Output = Result<VecDeque<Slice>>> + '_>> {
+        Box::pin(self.read_ahead())
     }
 }
 
 /// Restricts a plan to a time range and to the sorted `series`.
-fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId], is_exact: bool) {
+fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&Slice], is_exact: bool) {
     plan.read_range = range;
     plan.sources.retain_mut(|source| match source {
         PlannedSource::Subquery(subquery) => {
@@ -159,9 +153,9 @@ fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId], is_exact: 
             true
         }
         PlannedSource::Measurement(scan) => {
-            let measurement = &scan.measurement.schema.measurement;
-            let series = &series[series.partition_point(|it| it.name < *measurement)..];
-            let series = &series[..series.partition_point(|it| it.name == *measurement)];
+            let measurement = scan.measurement.schema.measurement.as_slice();
+            let series = &series[series.partition_point(|it| it.name() < measurement)..];
+            let series = &series[..series.partition_point(|it| it.name() == measurement)];
             let filter = series_filter(&plan.dimensions, series, is_exact);
             scan.series = Some(TagFilter::all(scan.series.take().into_iter().chain([filter])));
             !series.is_empty()
@@ -171,16 +165,16 @@ fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId], is_exact: 
 
 /// Restricts each tag to the values that it has in `series`, which the cores test with one set lookup per
 /// tag. That admits other combinations of the values, so an exact filter repeats it for ever smaller runs.
-fn series_filter(keys: &[String], series: &[&SeriesId], is_exact: bool) -> TagFilter {
+fn series_filter(keys: &[String], series: &[&Slice], is_exact: bool) -> TagFilter {
     let tags = keys.iter().map(String::as_bytes).enumerate();
     let sets = tags.filter(|(_, name)| *name != TagFilter::MEASUREMENT).map(|(at, name)| {
         // Most tags have few values, which neighbors share. Only the distinct ones are worth sorting.
-        let mut values = Vec::from_iter(series.iter().map(|it| &it.tags[at]));
+        let mut values = Vec::from_iter(series.iter().map(|it| it.tag(at)));
         values.dedup();
         let mut seen = HashSet::new();
         values.retain(|value| seen.insert(*value));
         values.sort_unstable();
-        let values = values.into_iter().cloned();
+        let values = values.into_iter().map(Vec::from);
         TagFilter::Or(values.map(|value| TagFilter::Equal { name: name.to_vec(), value }).collect())
     });
     let runs = (is_exact && series.len() > 1).then(|| series.chunks(series.len().div_ceil(RUNS_MAX)));

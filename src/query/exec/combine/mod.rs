@@ -2,9 +2,11 @@
 //!
 //! A group is one series of the result. Every source returns its series in the order of their groups.
 
+mod counters;
 mod lookback;
 mod parts;
 mod periods;
+mod slices;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,9 +14,11 @@ use std::rc::Rc;
 use tidemark_engine::data::{Column, ColumnData};
 use tidemark_memory::Reservation;
 
+use self::counters::CounterInput;
 use self::lookback::Lookback;
-use self::parts::{PartInput, PartReader};
+use self::parts::{PartInput, PartReader, RowInput};
 use self::periods::WindowPairs;
+use self::slices::SliceCursor;
 use super::calls::join;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
@@ -54,23 +58,30 @@ impl<'a> CombineStream<'a> {
     ) -> Self {
         let sources: Vec<&Plan> = plan.subqueries().collect();
         let open = |source: usize| Cursor::new(sources[source].open(storage, &context, seed));
+        let open_slices = |at: usize| SliceCursor::new(sources[at].open(storage, &context, seed));
         let open_part = |part: &'a Part| {
-            let (mut source, mut earlier) = (open(part.source), part.earlier);
-            if let PartKind::Counter(CounterFunction::Increase | CounterFunction::Rate { .. }, _) = part.kind
-                && let Some(at) = earlier.take()
-            {
-                let part_count = combination.parts.len();
-                let lookback = Lookback::new(source, sources[at], storage, context.clone(), part_count);
-                source = Cursor::new(Box::new(lookback));
-            }
-            let (schedule, last_times) = match &part.kind {
-                PartKind::Counter(_, schedule) => (schedule.as_deref(), None),
-                PartKind::Carry { last_times, .. } => (None, last_times.map(open)),
-                _ => (None, None),
+            let PartKind::Counter(function, ref schedule) = part.kind else {
+                let last_times = match part.kind {
+                    PartKind::Carry { last_times, .. } => last_times.map(open),
+                    _ => None,
+                };
+                let (source, earlier) = (open(part.source), part.earlier.map(open));
+                let pairs = WindowPairs::new(&context);
+                return PartInput::Rows(Box::new(RowInput { source, earlier, last_times, pairs }));
             };
-            let selected_time = schedule.map(|schedule| SelectedTime::new(schedule, plan.windows, &context));
-            let pairs = WindowPairs::new(&context);
-            PartInput { source, earlier: earlier.map(open), last_times, selected_time, pairs }
+            let source = open_slices(part.source);
+            let sources = match (part.earlier, function) {
+                (None, _) => vec![source],
+                (Some(at), CounterFunction::Increase | CounterFunction::Rate { .. }) => {
+                    let part_count = combination.parts.len();
+                    let lookback = Lookback::new(source, sources[at], storage, context.clone(), part_count);
+                    vec![SliceCursor::new(lookback)]
+                }
+                (Some(at), _) if plan.ascending => vec![open_slices(at), source],
+                (Some(at), _) => vec![source, open_slices(at)],
+            };
+            let selected_time = schedule.as_deref().map(|it| SelectedTime::new(it, plan.windows, &context));
+            PartInput::Counter(Box::new(CounterInput { function, sources, selected_time }))
         };
         let inputs = combination.parts.iter().map(open_part).collect();
         Self { plan, combination, inputs, context, output: OutputQueue::default() }
@@ -87,14 +98,29 @@ impl<'a> CombineStream<'a> {
     }
 
     async fn next_group(&mut self) -> Result<Option<SeriesId>> {
-        let mut groups = Vec::new();
-        for source in self.inputs.iter_mut().flat_map(PartInput::cursors) {
-            groups.extend(source.peek().await?.map(|series| SeriesId {
-                name: self.combination.name.as_ref().unwrap_or(&series.name).clone(),
-                tags: series.tags[..self.plan.dimensions.len()].to_vec(),
-            }));
+        let (mut groups, width) = (Vec::new(), self.plan.dimensions.len());
+        let group = |name: &[u8], tags| SeriesId {
+            name: self.combination.name.as_deref().unwrap_or(name).to_vec(),
+            tags,
+        };
+        for input in &mut self.inputs {
+            match input {
+                PartInput::Rows(input) => {
+                    for source in input.cursors() {
+                        groups.extend(
+                            source.peek().await?.map(|it| group(&it.name, it.tags[..width].to_vec())),
+                        );
+                    }
+                }
+                PartInput::Counter(input) => {
+                    for source in &mut input.sources {
+                        let Some(head) = source.peek().await? else { continue };
+                        groups.push(group(head.name(), head.tags().take(width).map(Vec::from).collect()));
+                    }
+                }
+            }
         }
-        Ok(first_in_order(groups, self.plan))
+        Ok(if self.plan.ascending { groups.into_iter().min() } else { groups.into_iter().max() })
     }
 
     async fn compute(&mut self, group: Rc<SeriesId>) -> Result<()> {
@@ -136,8 +162,4 @@ impl<'a> CombineStream<'a> {
         }
         Ok(())
     }
-}
-
-fn first_in_order<T: Ord>(series: Vec<T>, plan: &Plan) -> Option<T> {
-    if plan.ascending { series.into_iter().min() } else { series.into_iter().max() }
 }

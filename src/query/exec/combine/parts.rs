@@ -7,18 +7,19 @@ use tidemark_influxql::ast::Fill;
 use tidemark_memory::Reservation;
 use tidemark_model::FieldType;
 
+use super::counters::CounterInput;
 use super::periods::WindowPairs;
-use super::{CALL_NS, DateKey, first_in_order};
+use super::slices::Slice;
+use super::{CALL_NS, DateKey};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::input_batch::cast;
 use crate::exec::row_stream::Cursor;
 use crate::exec::select_stream::window_limit_error;
 use crate::functions::Points;
-use crate::functions::counter::{Counter, CounterFunction, Hold};
+use crate::functions::counter::Hold;
 use crate::functions::fill::{StringCopies, WindowFiller, fill_each};
 use crate::functions::reduce::{Reduce, Reducer};
-use crate::functions::schedule::SelectedTime;
 use crate::functions::steps::collect;
 use crate::plan::Plan;
 use crate::plan::operators::{Combination, Part, PartKind};
@@ -29,16 +30,19 @@ use crate::window::result_time;
 pub(super) const ROW_NS: u64 = 30;
 
 /// The running sources of a [`Part`].
-pub(super) struct PartInput<'a> {
+pub(super) enum PartInput<'a> {
+    Rows(Box<RowInput<'a>>),
+    Counter(Box<CounterInput<'a>>),
+}
+
+pub(super) struct RowInput<'a> {
     pub source: Cursor<'a>,
-    /// `None` if `source` includes the earlier points, or none are needed.
     pub earlier: Option<Cursor<'a>>,
     pub last_times: Option<Cursor<'a>>,
-    pub selected_time: Option<SelectedTime<'a>>,
     pub pairs: WindowPairs,
 }
 
-impl<'a> PartInput<'a> {
+impl<'a> RowInput<'a> {
     pub(super) fn cursors(&mut self) -> impl Iterator<Item = &mut Cursor<'a>> {
         self.earlier.iter_mut().chain([&mut self.source]).chain(&mut self.last_times)
     }
@@ -55,6 +59,10 @@ pub(super) struct PartReader<'a> {
 impl PartReader<'_> {
     /// Consumes the group's rows from the part's sources, and returns the results of each call.
     pub(super) async fn read(&self, input: &mut PartInput<'_>) -> Result<Vec<(DateKey, Vec<Points>)>> {
+        let input = match input {
+            PartInput::Rows(input) => &mut **input,
+            PartInput::Counter(input) => return Ok(vec![(DateKey::new(), vec![self.count(input).await?])]),
+        };
         let source = &mut input.source;
         let types: Vec<FieldType> =
             self.part.calls.iter().map(|call| self.combination.types[*call]).collect();
@@ -69,15 +77,19 @@ impl PartReader<'_> {
                 let points = self.read_results(source, &types).await?.remove(0);
                 vec![self.running_total(points, *periods, *first).await?]
             }
-            PartKind::Counter(function, _) => vec![self.count(input, *function).await?],
+            PartKind::Counter(..) => unreachable!("a counter function has its own input"),
             PartKind::Carry { hold, .. } => vec![self.carry(input, *hold, types[0]).await?],
         };
         Ok(vec![(DateKey::new(), results)])
     }
 
+    /// Returns whether series with this name can belong to the group.
+    fn has_name(&self, name: &[u8]) -> bool {
+        self.combination.name.is_some() || name == self.group.name
+    }
+
     fn is_in_group(&self, series: &SeriesId) -> bool {
-        (self.combination.name.is_some() || series.name == self.group.name)
-            && series.tags.starts_with(&self.group.tags)
+        self.has_name(&series.name) && series.tags.starts_with(&self.group.tags)
     }
 
     async fn read_results(&self, source: &mut Cursor<'_>, types: &[FieldType]) -> Result<Vec<Points>> {
@@ -142,31 +154,14 @@ impl PartReader<'_> {
         Ok(results)
     }
 
-    async fn count(&self, input: &mut PartInput<'_>, function: CounterFunction) -> Result<Points> {
-        let (windows, selected_time) = (self.plan.windows, input.selected_time.as_mut());
-        let mut counter = Counter::new(function, selected_time, windows, self.plan.ascending, self.context);
-        let mut order: Vec<_> = input.earlier.iter_mut().chain([&mut input.source]).collect();
-        if !self.plan.ascending {
-            order.reverse();
-        }
-        loop {
-            let mut heads = Vec::new();
-            for source in &mut order {
-                heads.extend(source.peek().await?.filter(|series| self.is_in_group(series)));
-            }
-            let Some(stored) = first_in_order(heads, self.plan) else { break };
-            let is_stored = |series: &SeriesId| std::ptr::eq(series, &*stored) || *series == *stored;
-            for source in &mut order {
-                while let Some(batch) = source.next_if(is_stored).await? {
-                    counter.push(&batch.times, &batch.columns[0]).await?;
-                }
-            }
-            counter.finish_series().await?;
-        }
-        self.fill(counter.finish().await?, self.plan.fill).await
+    async fn count(&self, input: &mut CounterInput<'_>) -> Result<Points> {
+        let is_in_group = |slice: &Slice| {
+            self.has_name(slice.name()) && slice.tags().zip(&self.group.tags).all(|(tag, own)| tag == own)
+        };
+        self.fill(input.count(self.plan, self.context, is_in_group).await?, self.plan.fill).await
     }
 
-    async fn carry(&self, input: &mut PartInput<'_>, hold: Hold, kind: FieldType) -> Result<Points> {
+    async fn carry(&self, input: &mut RowInput<'_>, hold: Hold, kind: FieldType) -> Result<Points> {
         let (mut previous, mut until, mut newest) = (None, hold.range_end, None);
         if let Some(earlier) = &mut input.earlier {
             let points = self.read_results(earlier, &[kind]).await?.remove(0);

@@ -1,0 +1,48 @@
+//! Passes the stored series of a group to a counter function, each with its last point before the time range.
+
+use super::slices::{SLICE_NS, Slice, SliceCursor};
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::functions::Points;
+use crate::functions::counter::{Counter, CounterFunction};
+use crate::functions::schedule::SelectedTime;
+use crate::plan::Plan;
+
+/// The running sources of a counter function.
+pub(super) struct CounterInput<'a> {
+    pub function: CounterFunction,
+    /// Consecutive time ranges of the same series, in the query's direction.
+    pub sources: Vec<SliceCursor<'a>>,
+    pub selected_time: Option<SelectedTime<'a>>,
+}
+
+impl CounterInput<'_> {
+    /// Consumes the series of a group, and returns the results of its non-empty windows.
+    pub(super) async fn count(
+        &mut self,
+        plan: &Plan,
+        context: &QueryContext,
+        is_in_group: impl Fn(&Slice) -> bool,
+    ) -> Result<Points> {
+        let selected_time = self.selected_time.as_mut();
+        let mut counter = Counter::new(self.function, selected_time, plan.windows, plan.ascending, context);
+        loop {
+            let mut first = None;
+            for source in &mut self.sources {
+                if let Some(head) = source.peek().await?.filter(|head| is_in_group(head))
+                    && first.is_none_or(|first| head.compare_series(first).is_lt() == plan.ascending)
+                {
+                    first = Some(head);
+                }
+            }
+            let Some(stored) = first.cloned() else { return counter.finish().await };
+            for source in &mut self.sources {
+                while let Some(slice) = source.next_if(|slice| slice.is_same_series(&stored)).await? {
+                    counter.push(&slice.batch.times, &slice.batch.columns[0], slice.rows()).await?;
+                }
+            }
+            counter.finish_series().await?;
+            context.consume_cpu_budget(SLICE_NS).await?;
+        }
+    }
+}
