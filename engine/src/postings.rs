@@ -65,6 +65,11 @@ pub(crate) fn encode(positions: &[u32], out: &mut Vec<u8>) {
     }
 }
 
+/// Returns the length of an encoded list whose positions are below `end`.
+pub(crate) fn count(mut bytes: &[u8], end: u32) -> Result<usize, DecodeError> {
+    take_count(&mut bytes, end as usize)
+}
+
 /// Decodes a list, appends it to `out` and advances `bytes`. Fails if a position is not below `end`.
 pub(crate) fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
     const INVALID_POSITIONS: DecodeError = DecodeError("invalid posting list");

@@ -8,21 +8,20 @@
 //! removed. When most series have become idle, the shard builds a new index from the remaining ones. Existing
 //! readers keep using the old index.
 //!
-//! Memory per series: 16 B (key location and hash) + 10 to 20 B (hash table) + 4 B (sorted order) + 8 B
-//! (tag hashes) + the key.
+//! Memory per series: 16 B (key location and hash) + 10 to 20 B (hash table) + 4 B (sorted order) + the key.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 
 use hashbrown::HashMap;
 use tidemark_memory::Reservation;
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, series_key};
 
+use super::catalog::CatalogState;
+use super::order::{Keys, sort_by_key, update_order};
 use super::slots::Slots;
-use super::tag_hashes::{TAG_HASH_BYTES_PER_SERIES, TagHashes};
-use crate::data::batch::shared_prefix;
 use crate::data::{Batch, Field, FieldSet, RowLayoutRef, SeriesTable};
-use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
+use crate::limits::KEY_BYTES_MAX;
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
 
@@ -79,7 +78,8 @@ pub struct ActiveIndex {
     key_bytes: u64,
     /// All positions below `sorted.len()`, ordered by key.
     sorted: Rc<Vec<SeriesIndex>>,
-    pub(super) tag_hashes: TagHashes,
+    /// Created by the first query. It has its own charge.
+    pub(super) catalog: OnceCell<Rc<CatalogState>>,
     layouts: Vec<Rc<RowLayout>>,
     /// Maps the result of `layout_key` to the layout's index in `layouts`.
     layout_positions: HashMap<Vec<u8>, RowLayoutPosition>,
@@ -174,12 +174,16 @@ impl ActiveIndex {
         self.len() == 0
     }
 
+    /// Returns the number of series that [`sorted_positions`] would have to sort.
+    pub(crate) fn unsorted_count(&self) -> usize {
+        self.len() - self.sorted.len()
+    }
+
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
             + self.slots.bytes()
             + self.key_bytes
-            + (self.len() * TAG_HASH_BYTES_PER_SERIES) as u64
             + self.layout_bytes
             + (self.layout_positions.allocation_size() + self.layouts_by_measurement.allocation_size()) as u64
             + ((self.series_seen.capacity() + self.layouts_seen.capacity()) * 8) as u64
@@ -443,134 +447,53 @@ impl ActiveIndex {
         fields
     }
 
-    /// Sorts positions by key. All keys must share their first `depth` bytes.
-    ///
-    /// The next eight bytes of each key are compared as one integer. Only keys for which these bytes are
-    /// equal are examined further.
-    fn sort_by_key(&self, positions: &mut [SeriesIndex], depth: usize) {
-        let Some(&first) = positions.first() else { return };
-        if positions.len() == 1 {
-            return;
+    /// Returns the series of one measurement in key order, given the result of [`sorted_positions`].
+    pub(crate) fn measurement_series(&self, sorted: &[SeriesIndex], measurement: &[u8]) -> Vec<SeriesIndex> {
+        let mut escaped = series_key::escape_measurement(measurement);
+        // Other measurements such as `m!` can sort between `m` and `m,…`, so look up the key without tags
+        // separately.
+        let untagged_at = sorted.partition_point(|&at| self.key(at) < escaped.as_slice());
+        let mut positions = Vec::new();
+        if sorted.get(untagged_at).is_some_and(|&at| self.key(at) == escaped) {
+            positions.push(sorted[untagged_at]);
         }
-        let mut depth = depth;
-        let first_key = self.key(first);
-        let mut common = first_key.len();
-        for &at in positions[1..].iter() {
-            let key = self.key(at);
-            common = shared_prefix(&first_key[..common], key);
-        }
-        depth = depth.max(common);
-        let mut prefixes: Vec<(u64, SeriesIndex)> =
-            positions.iter().map(|&at| (sort_prefix(self.key(at), depth), at)).collect();
-        prefixes.sort_unstable();
-        for (slot, &(_, at)) in positions.iter_mut().zip(&prefixes) {
-            *slot = at;
-        }
-        let mut start = 0;
-        for equal in prefixes.chunk_by(|a, b| a.0 == b.0) {
-            let end = start + equal.len();
-            if end - start > 1 {
-                // Zero padding can make different keys compare equal, so compare whole keys if any key ends
-                // within these eight bytes.
-                let any_key_ends = positions[start..end].iter().any(|&at| self.key(at).len() <= depth + 8);
-                if any_key_ends || end - start <= 8 {
-                    positions[start..end].sort_unstable_by(|&a, &b| self.key(a).cmp(self.key(b)));
-                } else {
-                    self.sort_by_key(&mut positions[start..end], depth);
-                }
-            }
-            start = end;
-        }
+        escaped.push(b',');
+        let start = sorted.partition_point(|&at| self.key(at) < escaped.as_slice());
+        let length = sorted[start..].partition_point(|&at| self.key(at).starts_with(&escaped));
+        positions.extend_from_slice(&sorted[start..start + length]);
+        positions
     }
 }
 
-/// Returns all positions that exist at the time of the call, ordered by key. Series added since the last call
-/// are sorted in runs and merged in, yielding between steps.
+impl Keys for ActiveIndex {
+    #[inline]
+    fn key(&self, position: SeriesIndex) -> &[u8] {
+        self.key(position)
+    }
+
+    fn key_count(&self) -> usize {
+        self.len()
+    }
+
+    fn order(&self) -> &Rc<Vec<SeriesIndex>> {
+        &self.sorted
+    }
+
+    fn set_order(&mut self, order: Rc<Vec<SeriesIndex>>) {
+        self.sorted = order;
+    }
+
+    fn sort_run(&self, run: &mut [SeriesIndex]) {
+        sort_by_key(self, run, 0);
+    }
+}
+
+/// Returns all positions that exist at the time of the call, ordered by key.
 pub async fn sorted_positions(
     index: &RefCell<ActiveIndex>,
     yield_budget: &YieldBudget,
 ) -> Rc<Vec<SeriesIndex>> {
-    let (sorted, count) = {
-        let index = index.borrow();
-        (index.sorted.clone(), index.len())
-    };
-    if sorted.len() == count {
-        return sorted;
-    }
-    let added: Vec<SeriesIndex> = (sorted.len() as u32..count as u32).collect();
-    let mut runs: Vec<Vec<SeriesIndex>> = Vec::new();
-    for run in added.chunks(SORT_RUN_MAX) {
-        let mut run = run.to_vec();
-        index.borrow().sort_by_key(&mut run, 0);
-        yield_budget.consume(64 * run.len() as u64).await;
-        runs.push(run);
-    }
-    // Merge pairwise, so that each position is moved O(log runs) times.
-    while runs.len() > 1 {
-        let mut merged = Vec::with_capacity(runs.len().div_ceil(2));
-        let mut pairs = runs.into_iter();
-        while let Some(left) = pairs.next() {
-            merged.push(match pairs.next() {
-                Some(right) => merge_positions(index, &left, &right, yield_budget).await,
-                None => left,
-            });
-        }
-        runs = merged;
-    }
-    let added = runs.pop().unwrap_or_default();
-    let merged_positions =
-        if sorted.is_empty() { added } else { merge_positions(index, &sorted, &added, yield_budget).await };
-    let merged_positions = Rc::new(merged_positions);
-    let mut index = index.borrow_mut();
-    if index.sorted.len() < merged_positions.len() {
-        index.sorted = merged_positions.clone();
-    }
-    merged_positions
-}
-
-/// Merges two lists that are in key order. If `right` is much shorter, most keys of `left` are not compared.
-async fn merge_positions(
-    index: &RefCell<ActiveIndex>,
-    left: &[SeriesIndex],
-    right: &[SeriesIndex],
-    yield_budget: &YieldBudget,
-) -> Vec<SeriesIndex> {
-    let mut out = Vec::with_capacity(left.len() + right.len());
-    let (mut l, mut r) = (0, 0);
-    let stride = (left.len() / right.len().max(1)).clamp(1, SORT_RUN_MAX);
-    while l < left.len() && r < right.len() {
-        let mut comparisons = 0;
-        {
-            let index = index.borrow();
-            let until = out.len() + SORT_RUN_MAX;
-            while l < left.len() && r < right.len() && out.len() < until {
-                let (next, key) = (&left[l..left.len().min(l + stride)], index.key(right[r]));
-                let smaller = next.partition_point(|&at| index.key(at) < key);
-                out.extend(next[..smaller].iter().copied());
-                l += smaller;
-                if smaller < next.len() {
-                    out.push(right[r]);
-                    r += 1;
-                }
-                comparisons += 1 + stride.ilog2();
-            }
-        }
-        yield_budget.consume(SORT_RUN_MAX as u64 + 64 * u64::from(comparisons)).await;
-    }
-    out.extend_from_slice(&left[l..]);
-    out.extend_from_slice(&right[r..]);
-    out
-}
-
-/// Returns the eight bytes at offset `at` as a big-endian integer, which preserves their sort order. Pads
-/// with zeros past the end of the key.
-#[inline]
-fn sort_prefix(key: &[u8], at: usize) -> u64 {
-    let rest = key.get(at..).unwrap_or_default();
-    let mut bytes = [0; 8];
-    let length = rest.len().min(8);
-    bytes[..length].copy_from_slice(&rest[..length]);
-    u64::from_be_bytes(bytes)
+    update_order(index, yield_budget).await
 }
 
 /// Encodes a row layout as a map key. Names are length-prefixed, so different layouts get different keys.
@@ -593,7 +516,6 @@ fn layout_key<'a>(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidemark_model::series_key;
 
     use super::*;
     use crate::data::BatchBuilder;

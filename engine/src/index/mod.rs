@@ -6,13 +6,15 @@
 //!
 //! The *field type authority* is the core that decides a shard group's field types (`type_authority`), and
 //! [`fields`] caches its decisions on every core. [`tag_filter`] evaluates tag conditions against series
-//! keys.
+//! keys, and [`catalog`] finds the active series that can match.
 
 pub mod active;
+pub(crate) mod catalog;
 pub mod fields;
 mod group_types;
+mod order;
+pub(crate) mod prefixes;
 mod slots;
 pub(crate) mod tag_filter;
 mod tag_filter_binary;
-pub(crate) mod tag_hashes;
 pub(crate) mod type_authority;

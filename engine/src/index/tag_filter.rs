@@ -11,6 +11,7 @@ use tidemark_model::series_key;
 use tidemark_model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
 use tidemark_pattern::Limits;
 
+use super::prefixes::{ANY_PREFIX, literal_prefix};
 use crate::data::binary::BinaryCodec;
 use crate::data::{SharedPattern, TagFilter};
 use crate::error::{Error, Result};
@@ -52,6 +53,8 @@ pub(crate) enum TagMatcher {
     Matches {
         name: Vec<u8>,
         pattern: Arc<CompiledPattern>,
+        /// Every value that the pattern matches starts with this.
+        prefix: Vec<u8>,
         negated: bool,
     },
     And(Vec<TagMatcher>),
@@ -140,7 +143,12 @@ impl TagMatcher {
     }
 
     fn regex(name: &[u8], pattern: &SharedPattern, negated: bool) -> Result<Self> {
-        Ok(Self::Matches { name: name.to_vec(), pattern: pattern.compiled()?, negated })
+        Ok(Self::Matches {
+            name: name.to_vec(),
+            pattern: pattern.compiled()?,
+            prefix: literal_prefix(pattern),
+            negated,
+        })
     }
 
     /// Returns whether the series with this canonical key matches.
@@ -161,7 +169,7 @@ impl TagMatcher {
             Self::OneOf { name, values, negated } => {
                 values.contains(tag(name).unwrap_or_default().as_ref()) != *negated
             }
-            Self::Matches { name, pattern, negated } => {
+            Self::Matches { name, pattern, negated, .. } => {
                 pattern.is_match(&tag(name).unwrap_or_default()) != *negated
             }
             Self::And(parts) => parts.iter().all(|part| part.matches(tag)),
@@ -185,7 +193,27 @@ impl TagMatcher {
         }
     }
 
-    fn depends_only_on(&self, tag: &[u8]) -> bool {
+    /// Returns prefixes such that the value of `tag` starts with exactly one of them in every matching
+    /// series. They are sorted.
+    pub(crate) fn prefixes(&self, tag: &[u8]) -> Vec<Vec<u8>> {
+        let mut prefixes = match self {
+            Self::Equal { name, value, negated: false } if name == tag => vec![value.clone()],
+            Self::OneOf { name, values, negated: false } if name == tag => values.iter().cloned().collect(),
+            Self::Matches { name, prefix, negated: false, .. } if name == tag => vec![prefix.clone()],
+            Self::Or(parts) => parts.iter().flat_map(|part| part.prefixes(tag)).collect(),
+            Self::And(parts) => {
+                let choices = parts.iter().map(|part| part.prefixes(tag));
+                let longest = choices.max_by_key(|prefixes| prefixes.iter().map(Vec::len).min());
+                longest.unwrap_or_else(|| ANY_PREFIX.to_vec())
+            }
+            _ => ANY_PREFIX.to_vec(),
+        };
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|next, previous| next.starts_with(previous));
+        prefixes
+    }
+
+    pub(crate) fn depends_only_on(&self, tag: &[u8]) -> bool {
         match self {
             Self::Constant(_) => true,
             Self::Equal { name, .. } | Self::OneOf { name, .. } | Self::Matches { name, .. } => name == tag,

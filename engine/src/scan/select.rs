@@ -32,7 +32,7 @@ pub(crate) async fn matching_positions<D: Disk>(
     let evaluator = PostingsEvaluator { reader, measurement, all_positions: OnceCell::new(), yield_budget };
     let matching = evaluator.evaluate(filter).await?;
     let is_sparse =
-        matching.len() < 64 || matching.len() <= evaluator.all_positions().await?.len() / DENSE_DIVISOR;
+        matching.len() < 64 || matching.len() <= reader.series_count_of(measurement).await? / DENSE_DIVISOR;
     Ok(is_sparse.then_some(matching))
 }
 
@@ -143,7 +143,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
 
     /// Returns the series that do not have the tag.
     async fn without_tag(&self, name: &[u8]) -> Result<Positions> {
-        let with_tag = self.positions_where(name, MatchCost::default(), |_| true).await?;
+        let with_tag = self.positions_where(name, b"", MatchCost::default(), |_| true).await?;
         Ok(subtract(self.all_positions().await?, &with_tag))
     }
 
@@ -152,23 +152,25 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         // The first use compiles the pattern, also if the tag has no values.
         matcher.cost().charge(self.yield_budget, 0).await;
         let is_match = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
-        let matching = self.positions_where(name, matcher.cost(), is_match).await?;
+        let prefix = if let TagMatcher::Matches { prefix, .. } = &matcher { prefix.as_slice() } else { &[] };
+        let matching = self.positions_where(name, prefix, matcher.cost(), is_match).await?;
         if !is_match(b"") {
             return Ok(matching);
         }
         Ok(union(&matching, &self.without_tag(name).await?))
     }
 
-    /// Returns the series whose value of the tag satisfies `predicate`. `cost` is the CPU cost of one
-    /// `predicate` call, which is charged to the yield budget.
+    /// Returns the series whose value of the tag starts with `prefix` and satisfies `predicate`. `cost` is
+    /// the CPU cost of one `predicate` call, which is charged to the yield budget.
     async fn positions_where(
         &self,
         name: &[u8],
+        prefix: &[u8],
         cost: MatchCost,
         predicate: impl Fn(&[u8]) -> bool,
     ) -> Result<Positions> {
         let mut positions = Vec::new();
-        let mut values = self.reader.tag_values_of(self.measurement, name).await?;
+        let mut values = self.reader.tag_values_of(self.measurement, name).await?.starting_with(prefix);
         while let Some(value) = values.next().await? {
             let before = positions.len();
             if predicate(value) {
@@ -176,9 +178,9 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
             }
             cost.charge(self.yield_budget, 100 + 10 * (positions.len() - before) as u64).await;
         }
-        if positions.len() > self.all_positions().await?.len() {
+        if positions.len() > self.reader.meta().series as usize {
             return Err(Error::Invalid(format!(
-                "BUG: tag postings list more series than the measurement has in {}",
+                "BUG: tag postings list more series than there are in {}",
                 self.reader.path()
             )));
         }

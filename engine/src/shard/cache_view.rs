@@ -8,15 +8,16 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use tidemark_memory::Pool;
-use tidemark_model::{FieldType, TimeRange, series_key};
+use tidemark_model::{FieldType, TimeRange};
 
 use crate::cache::{Cache, ReadProgress, ReadSelection, RowStats, SeriesReader, max_rows_per_part};
 use crate::compact::snapshot::prefetch_series;
 use crate::data::{FieldSet, Rows, Version};
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
+use crate::index::catalog::TagCatalog;
 use crate::index::tag_filter::TagMatcher;
-use crate::index::tag_hashes::retain_candidates;
 use crate::task::{YieldBudget, sorted};
+use crate::tsm::BlockCache;
 
 /// Maximum steps of a read that does not yield, which then takes about one time slice of a query.
 const UNINTERRUPTED_STEPS_MAX: usize = 3;
@@ -33,6 +34,8 @@ pub struct CacheView {
     pub(super) index: Rc<RefCell<ActiveIndex>>,
     pub(super) sealed: Option<Rc<RefCell<Cache>>>,
     pub(super) hot: Rc<RefCell<Cache>>,
+    /// Set in a read view. It is charged for the tag catalog.
+    pub(super) block_cache: Option<Rc<BlockCache>>,
 }
 
 /// The row count, series count and memory usage of a shard's caches.
@@ -55,6 +58,7 @@ impl CacheView {
         Self {
             index: Rc::new(RefCell::new(ActiveIndex::with_expected_len(series))),
             sealed: None,
+            block_cache: None,
             hot: Rc::new(RefCell::new(Cache::new())),
         }
     }
@@ -85,20 +89,13 @@ impl CacheView {
     /// Returns the series of one measurement in key order, given the result of
     /// [`sorted_series`](Self::sorted_series).
     pub(crate) fn measurement_series(&self, sorted: &[SeriesIndex], measurement: &[u8]) -> Vec<SeriesIndex> {
-        let mut escaped = series_key::escape_measurement(measurement);
-        let index = self.index.borrow();
-        // Other measurements such as `m!` can sort between `m` and `m,…`, so look up the key without tags
-        // separately.
-        let untagged_at = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
-        let mut positions = Vec::new();
-        if sorted.get(untagged_at).is_some_and(|&at| index.key(at) == escaped) {
-            positions.push(sorted[untagged_at]);
-        }
-        escaped.push(b',');
-        let start = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
-        let length = sorted[start..].partition_point(|&at| index.key(at).starts_with(&escaped));
-        positions.extend_from_slice(&sorted[start..start + length]);
-        positions
+        self.index.borrow().measurement_series(sorted, measurement)
+    }
+
+    /// Returns the tag catalog, extended by the series that have arrived since its last use.
+    pub(crate) async fn catalog<'a>(&'a self, yield_budget: &'a YieldBudget) -> TagCatalog<'a> {
+        let block_cache = self.block_cache.as_ref().expect("BUG: a query must use a read view");
+        TagCatalog::open(&self.index, block_cache, yield_budget).await
     }
 
     /// Returns the series of a measurement that may match, in key order. The caller must test their keys.
@@ -108,9 +105,10 @@ impl CacheView {
         matcher: &TagMatcher,
         yield_budget: &YieldBudget,
     ) -> Vec<SeriesIndex> {
-        let mut positions = self.measurement_series(&self.sorted_series(yield_budget).await, measurement);
-        retain_candidates(&self.index, &mut positions, matcher, yield_budget).await;
-        positions
+        if matches!(matcher, TagMatcher::Constant(true)) && self.index.borrow().unsorted_count() == 0 {
+            return self.measurement_series(&self.sorted_series(yield_budget).await, measurement);
+        }
+        self.catalog(yield_budget).await.sorted_candidates(measurement, matcher).await
     }
 
     /// Prefetches series that will be read soon. Call this once per series, with those that remain.

@@ -1,10 +1,11 @@
-//! A per-core cache that accounts for all memory derived from TSM files.
+//! A per-core cache that accounts for all memory derived from TSM files, and for the tag catalogs.
 //!
 //! | Contents | Share of the limit | Eviction |
 //! |---|---|---|
 //! | Catalogs | Up to 1/4 | See `evictable.rs` |
 //! | Top levels, tag page directories, slices, excerpts | Up to 1/2 | See `evictable.rs` |
 //! | *Resident* state of shards and files | As needed | None |
+//! | Tag catalogs of the write caches | About 3/8, taken from the above | See `index/catalog/` |
 //! | *Pinned* state, which only its readers keep alive | As needed | None |
 //! | Pages, extents, chunks and measurements | The rest, at least 1/8 | See `eviction.rs` |
 
@@ -56,6 +57,7 @@ pub struct BlockCache {
     pub(super) catalogs_by_crc: RefCell<HashMap<u32, Weak<SharedCatalog>>>,
     metadata: SlotPool,
     resident: Pool,
+    pub(crate) tag_catalogs: Pool,
     pinned: Pool,
     pub(crate) loads: LoadGate,
     next_file_id: Cell<u64>,
@@ -82,6 +84,7 @@ impl BlockCache {
             catalogs_by_crc: RefCell::default(),
             metadata: SlotPool::new("file metadata cache", bytes_max / 2),
             resident: Pool::new("shard state", u64::MAX),
+            tag_catalogs: Pool::new("tag catalogs", bytes_max as u64 / 8 * 3),
             pinned: Pool::new(
                 "memory for long-running queries",
                 PINNED_FACTOR.saturating_mul(bytes_max as u64),
@@ -110,10 +113,14 @@ impl BlockCache {
         self.pinned.charge(bytes as u64)
     }
 
+    fn resident_bytes(&self) -> u64 {
+        self.resident.used() + self.tag_catalogs.used()
+    }
+
     /// Evicts metadata down to its share. Returns false if too much of it is pinned.
     pub(super) fn trim_metadata(&self) -> bool {
         // The shares leave an eighth for resident state.
-        let excess = self.resident.used().saturating_sub(self.bytes_max as u64 / 8);
+        let excess = self.resident_bytes().saturating_sub(self.bytes_max as u64 / 8);
         self.catalogs.trim(excess / 3) & self.metadata.trim(excess - excess / 3)
     }
 
@@ -159,7 +166,7 @@ impl BlockCache {
 
     /// Returns the bytes of everything but the entries.
     fn other_bytes(&self) -> usize {
-        self.catalogs.bytes() + self.metadata.bytes() + (self.resident.used() + self.pinned.used()) as usize
+        self.catalogs.bytes() + self.metadata.bytes() + (self.resident_bytes() + self.pinned.used()) as usize
     }
 
     /// Evicts metadata and entries until `bytes` more fit.

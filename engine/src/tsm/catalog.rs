@@ -97,6 +97,14 @@ impl Catalog {
         self.measurements.iter().map(|record| self.text(record.name))
     }
 
+    /// Returns the names that start with one of `prefixes`, in their order.
+    pub(crate) fn names_with<'a>(&'a self, prefixes: &'a [Vec<u8>]) -> impl Iterator<Item = &'a [u8]> {
+        prefixes.iter().flat_map(|prefix| {
+            let names = self.records_from(prefix).iter().map(|record| self.text(record.name));
+            names.take_while(|name| name.starts_with(prefix))
+        })
+    }
+
     fn text(&self, (start, end): Span) -> &[u8] {
         &self.bytes[start as usize..end as usize]
     }

@@ -271,6 +271,8 @@ impl<D: Disk> TsmWriter<D> {
     }
 
     /// Returns the ID of a field of the current measurement. All series of the measurement share the ID.
+    ///
+    /// The caller must write a row: queries take a field as proof that its measurement has a series.
     pub fn intern_field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
         // Series of a measurement usually have the same fields in the same order.
         let guess = self.predicted_field.unwrap_or(self.first_field);

@@ -89,10 +89,30 @@ impl<'a> Listing<'a> {
 
     /// Returns whether no series of the measurement can change the result.
     pub(super) fn is_done_with(&mut self, measurement: &[u8]) -> bool {
-        match &self.top {
-            Some(top) => top.is_complete_before(measurement),
-            None => self.request.kind == SchemaQueryKind::Measurements && !self.lacks(b"", 0, measurement),
+        match self.request.kind {
+            SchemaQueryKind::Measurements => !self.lacks(b"", 0, measurement),
+            SchemaQueryKind::Series => {
+                self.last_if_full().is_some_and(|last| *last < *series_key::escape_measurement(measurement))
+            }
+            _ => self.ends_before(measurement),
         }
+    }
+
+    /// Returns whether neither this measurement nor any with a greater name can change the result.
+    pub(super) fn ends_before(&self, measurement: &[u8]) -> bool {
+        match self.request.kind {
+            SchemaQueryKind::Measurements => self.last_if_full().is_some_and(|last| last < measurement),
+            _ => self.top.as_ref().is_some_and(|top| top.is_complete_before(measurement)),
+        }
+    }
+
+    /// Returns the last text of a result with a single group, if it has reached the limit.
+    fn last_if_full(&self) -> Option<&[u8]> {
+        self.items.last().filter(|_| self.items.len() >= self.limit).map(|item| &item[HEADER_BYTES..])
+    }
+
+    pub(super) fn add_measurement(&mut self, name: &[u8]) -> Result<()> {
+        self.add(b"", 0, name)
     }
 
     pub(super) fn lacks_name(&mut self, measurement: &[u8], (name, field_type): SchemaName<'_>) -> bool {
@@ -115,7 +135,7 @@ impl<'a> Listing<'a> {
         }
         let measurement = series_key::measurement(key);
         match self.request.kind {
-            SchemaQueryKind::Measurements => self.add(b"", 0, &measurement),
+            SchemaQueryKind::Measurements => self.add_measurement(&measurement),
             SchemaQueryKind::Schema => {
                 series_key::tags(key).try_for_each(|(tag, _)| self.add_name(&measurement, (&tag, None)))
             }

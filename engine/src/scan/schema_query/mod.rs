@@ -2,12 +2,13 @@
 //! in-memory index of recently written series. A *source* is a TSM file or a shard's cache.
 //!
 //! A result is the union of what each source has (`listing.rs`). Files are immutable, so a query resumes from
-//! an earlier result for the same files (`checkpoints.rs`). The caches are read every time.
+//! an earlier result for the same files (`checkpoints.rs`). The caches have tag catalogs (`cached.rs`).
 //!
-//! Without deletes or a series filter, a file's schema and postings are sufficient. Otherwise the series are
-//! visited in key order, and fully deleted ones are skipped. The time range selects whole files and caches,
-//! not individual rows.
+//! A file's schema and postings are sufficient unless there are deletes, or the filter tests a tag that is
+//! not listed. Then the series are visited in key order, and fully deleted ones are skipped. The time range
+//! selects whole files and caches, not individual rows.
 
+mod cached;
 mod checkpoints;
 mod file_batch;
 mod listing;
@@ -16,6 +17,7 @@ mod reader;
 
 use tidemark_memory::{QueryAccount, Reservation};
 
+use self::cached::CacheReader;
 use self::listing::Listing;
 use self::reader::{OPEN_NS, SchemaReader};
 use super::budget::Budget;
@@ -59,10 +61,7 @@ impl<'a> SchemaReader<'a> {
     async fn read<D: Disk>(&self, shards: &[impl ShardFiles<D>]) -> Result<Listing<'a>> {
         let mut listing = self.read_files(&self.list_files(shards).await?).await?;
         for cache in shards.iter().filter_map(|shard| shard.cache_in(self.request.time)) {
-            let cached = if self.named.is_none() { cache.measurements() } else { Vec::new() };
-            for name in self.select(cached.iter().map(Vec::as_slice), &mut listing).await {
-                self.add_cached(cache, name, &mut listing).await?;
-            }
+            Box::pin(CacheReader::add_all(self, cache, &mut listing)).await?;
         }
         Ok(listing)
     }

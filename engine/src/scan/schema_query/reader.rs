@@ -1,21 +1,21 @@
-//! Adds what files and caches contain to the result of a schema query.
+//! Adds what files contain to the result of a schema query.
 
 use std::collections::BTreeSet;
 
-use tidemark_model::{TimeRange, series_key};
+use tidemark_model::TimeRange;
 
 use super::file_batch::{CatalogUse, FileBatch, QueryFile};
 use super::listing::{Listing, NAME_NS};
 use crate::data::TagFilter;
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::index::prefixes::ANY_PREFIX;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::scan::budget::Budget;
 use crate::scan::request::{SchemaQuery, SchemaQueryKind};
 use crate::scan::source::{AccessPattern, ShardFiles, ShardSources, Sources};
-use crate::shard::CacheView;
 use crate::task::YieldBudget;
-use crate::tsm::SchemaName;
+use crate::tsm::{Catalog, SchemaName};
 
 /// Approximate cost in nanoseconds of opening a measurement.
 pub(super) const OPEN_NS: u64 = 2_000;
@@ -30,6 +30,10 @@ pub(super) struct SchemaReader<'a> {
     pub matcher: TagMatcher,
     /// The series filter, unless it tests only measurement names.
     pub filter: Option<&'a TagFilter>,
+    /// The name of every matching measurement starts with one of these.
+    pub name_prefixes: Vec<Vec<u8>>,
+    /// The same for the listed tag values, if each can be tested without its series.
+    pub value_prefixes: Option<Vec<Vec<u8>>>,
     pub budget: &'a Budget,
     /// Decides when to yield the core during work that spans measurements. Each measurement's [`Sources`] has
     /// a separate yield budget.
@@ -45,7 +49,15 @@ impl<'a> SchemaReader<'a> {
         let named = request.measurements.as_ref().map(|names| names.iter().map(Vec::as_slice).collect());
         let matcher = TagMatcher::optional(request.series.as_ref())?;
         let filter = request.series.as_ref().filter(|_| matcher.matches_value(MEASUREMENT, b"").is_none());
-        Ok(Self { request, named, matcher, filter, budget, yield_budget })
+        let name_prefixes = matcher.prefixes(MEASUREMENT);
+        let value_prefixes = match &request.kind {
+            SchemaQueryKind::TagValues { .. } if filter.is_none() => Some(ANY_PREFIX.to_vec()),
+            SchemaQueryKind::TagValues { keys } if keys.len() == 1 && matcher.depends_only_on(&keys[0]) => {
+                Some(matcher.prefixes(&keys[0]))
+            }
+            _ => None,
+        };
+        Ok(Self { request, named, matcher, filter, name_prefixes, value_prefixes, budget, yield_budget })
     }
 
     pub(super) async fn add_files<D: Disk>(
@@ -63,24 +75,65 @@ impl<'a> SchemaReader<'a> {
             let candidates = if goes_by_catalog { &files[..1] } else { files };
             let batch = FileBatch::open(candidates, catalog_use, self.budget, self.yield_budget).await?;
             files = &files[batch.sources.files.len()..];
-            let mut catalog = batch.sources.files[0].reader.catalog_id().filter(|_| goes_by_catalog);
-            if catalog.is_some_and(|id| exhausted_catalogs.contains(&id)) {
+            if goes_by_catalog && let [catalog] = batch.catalogs.as_slice() {
+                let id = batch.sources.files[0].reader.catalog_id();
+                if id.is_none_or(|id| !exhausted_catalogs.contains(&id))
+                    && self.add_from_catalog(&batch.sources, catalog, listing).await?
+                {
+                    exhausted_catalogs.extend(id);
+                }
                 continue;
             }
-            for name in self.select(batch.catalogs.iter().flat_map(|catalog| catalog.names()), listing).await
-            {
-                if self.request.kind == SchemaQueryKind::Schema
-                    && let [catalog] = batch.catalogs.as_slice()
-                    && self.missing(name, catalog.schema_names(name), listing).await.is_empty()
-                {
-                    continue;
-                }
+            let stored = batch.catalogs.iter().flat_map(|catalog| catalog.names_with(&self.name_prefixes));
+            for name in self.select(stored, listing).await {
                 self.add_measurement(&batch.sources, name, listing).await?;
-                catalog = None;
             }
-            exhausted_catalogs.extend(catalog);
         }
         Ok(())
+    }
+
+    /// Adds the measurements or schemas of a single file. Returns whether the catalog was sufficient, in
+    /// which case other files with the same one have nothing to add.
+    async fn add_from_catalog<D: Disk>(
+        &self,
+        file: &ShardSources<D>,
+        catalog: &Catalog,
+        listing: &mut Listing<'_>,
+    ) -> Result<bool> {
+        let (is_schema, cost) = (self.request.kind == SchemaQueryKind::Schema, self.matcher.cost());
+        let mut is_sufficient = true;
+        for name in self.named_or(catalog.names_with(&self.name_prefixes)) {
+            cost.charge(self.yield_budget, 2 * NAME_NS).await;
+            if listing.ends_before(name) {
+                break;
+            }
+            if !self.matcher.may_match_in(name) || listing.is_done_with(name) {
+                continue;
+            }
+            // A compaction keeps the name of a measurement whose rows it drops, but none of its fields.
+            let is_exact = self.filter.is_none()
+                && catalog.schema_names(name).any(|(_, field_type)| field_type.is_some())
+                && !file.files[0].may_be_masked(name, self.yield_budget);
+            if is_exact && is_schema {
+                for listed in catalog.schema_names(name) {
+                    listing.add_name(name, listed)?;
+                    self.yield_budget.consume(NAME_NS).await;
+                }
+            } else if is_exact {
+                listing.add_measurement(name)?;
+            } else if !is_schema || !self.missing(name, catalog.schema_names(name), listing).await.is_empty()
+            {
+                self.add_measurement(file, name, listing).await?;
+                is_sufficient = false;
+            }
+        }
+        Ok(is_sufficient)
+    }
+
+    /// Returns the measurements that the request lists, or else the `stored` ones.
+    fn named_or<'n>(&'n self, stored: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = &'n [u8]> {
+        let stored = self.named.is_none().then_some(stored).into_iter().flatten();
+        self.named.iter().flatten().map(|name| &**name).chain(stored)
     }
 
     fn has_found_all(&self, listing: &Listing<'_>) -> bool {
@@ -89,14 +142,13 @@ impl<'a> SchemaReader<'a> {
     }
 
     /// Returns the measurements to look for in sources that have the `stored` ones.
-    pub(super) async fn select<'n>(
+    async fn select<'n>(
         &'n self,
         stored: impl Iterator<Item = &'n [u8]>,
         listing: &mut Listing<'_>,
     ) -> BTreeSet<&'n [u8]> {
-        let stored = self.named.is_none().then_some(stored).into_iter().flatten();
         let (mut names, cost) = (BTreeSet::new(), self.matcher.cost());
-        for name in self.named.iter().flatten().map(|name| &**name).chain(stored) {
+        for name in self.named_or(stored) {
             if !listing.is_done_with(name) && self.matcher.may_match_in(name) {
                 names.insert(name);
             }
@@ -134,18 +186,14 @@ impl<'a> SchemaReader<'a> {
         }
         let shards = std::slice::from_ref(shard);
         let sources = Sources::open_for_scan(shards, name, TimeRange::ALL, Vec::new(), self.budget).await?;
-        match self.request.kind {
-            SchemaQueryKind::Schema => return self.add_file_schema(&sources, name, listing).await,
-            SchemaQueryKind::TagValues { .. } if self.filter.is_none() && !sources.has_tombstones() => {
-                for at in 0..listing.tag_keys.len() {
-                    let (key, limit) = (listing.tag_keys[at], listing.limit);
-                    sources
-                        .for_each_tag_value(key, limit, |value| listing.add_tag_value(name, at, value))
-                        .await?;
-                }
-                return Ok(());
+        if self.request.kind == SchemaQueryKind::Schema {
+            return self.add_file_schema(&sources, name, listing).await;
+        }
+        if let Some(prefixes) = self.value_prefixes.as_ref().filter(|_| !sources.has_tombstones()) {
+            for at in 0..listing.tag_keys.len() {
+                self.add_file_tag_values(&sources, at, prefixes, listing).await?;
             }
-            _ => {}
+            return Ok(());
         }
         let mut remaining = listing.series_needed();
         let mut stream = sources.series(self.filter, AccessPattern::Oldest).await?;
@@ -160,52 +208,37 @@ impl<'a> SchemaReader<'a> {
         Ok(())
     }
 
-    /// Adds what a cache has of one measurement.
-    pub(super) async fn add_cached(
+    /// Adds the matching values of `listing.tag_keys[at]` from files without tombstones.
+    async fn add_file_tag_values<D: Disk>(
         &self,
-        cache: &CacheView,
-        name: &[u8],
+        sources: &Sources<D>,
+        at: usize,
+        prefixes: &[Vec<u8>],
         listing: &mut Listing<'_>,
     ) -> Result<()> {
-        self.yield_budget.consume(OPEN_NS).await;
-        if listing.is_done_with(name) {
-            return Ok(());
-        }
-        let is_schema = self.request.kind == SchemaQueryKind::Schema;
-        let (mut count, cost, mut previous) = (0, self.matcher.cost(), Vec::new());
-        let positions = cache.measurement_series(&cache.sorted_series(self.yield_budget).await, name);
-        for (at, &position) in positions.iter().enumerate() {
-            if count == listing.series_needed() {
-                break;
-            }
-            cost.charge(self.yield_budget, 2 * NAME_NS).await;
-            cache.prefetch(&positions[at..]);
-            if cache.row_count(position) == 0 {
-                continue;
-            }
-            cache.with_key(position, |key| {
-                if self.filter.is_some() && !self.matcher.matches_key(key) {
-                    return Ok(());
-                }
-                count += 1;
-                if is_schema {
-                    // Neighbors usually have the same tag keys, and comparing them is cheaper than lookups.
-                    let tag_keys = || series_key::tags(key).map(|(tag, _)| tag);
-                    if tag_keys().eq(previous.iter().map(Vec::as_slice)) {
-                        return Ok(());
+        let (key, cost) = (listing.tag_keys[at], self.matcher.cost());
+        for (file, measurement) in sources.files().filter(|(_, it)| it.tag_keys().any(|other| other == key)) {
+            let mut remaining = listing.limit;
+            for prefix in prefixes {
+                let mut values = file.reader.tag_values_of(measurement, key).await?.starting_with(prefix);
+                while remaining > 0
+                    && let Some(value) = values.next().await?
+                {
+                    if self.may_list(key, value) {
+                        listing.add_tag_value(&measurement.name, at, value)?;
+                        remaining -= 1;
                     }
-                    previous = tag_keys().map(Vec::<u8>::from).collect();
+                    cost.charge(self.yield_budget, NAME_NS).await;
                 }
-                listing.add_series(key)
-            })?;
-        }
-        if is_schema && count > 0 {
-            for (field, field_type) in cache.fields_of(name) {
-                listing.add_name(name, (&field, Some(field_type)))?;
-                self.yield_budget.consume(NAME_NS).await;
+                self.yield_budget.consume(OPEN_NS).await;
             }
         }
         Ok(())
+    }
+
+    /// Returns false if the filter rules out this value of a listed tag, whatever the other tags are.
+    pub(super) fn may_list(&self, key: &[u8], value: &[u8]) -> bool {
+        self.filter.is_none() || self.matcher.matches_value(key, value) != Some(false)
     }
 
     /// Adds the fields and tag keys that a measurement has in one file. The catalog also lists deleted ones,

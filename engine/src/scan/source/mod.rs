@@ -273,7 +273,8 @@ impl<D: Disk> Sources<D> {
             let (file, columns) = match &self.sources[at] {
                 Source::Cache(cache) => {
                     let positions =
-                        cache.candidate_series(&self.measurement, &matcher, &self.yield_budget).await;
+                        Box::pin(cache.candidate_series(&self.measurement, &matcher, &self.yield_budget))
+                            .await;
                     inputs[at] = SeriesInput::Cache { positions, next: 0 };
                     continue;
                 }
@@ -430,27 +431,6 @@ impl<D: Disk> Sources<D> {
                 let blocks = self.list_blocks(location, &series.key, &[], time, None).await?.blocks;
                 cost.blocks += blocks.len() as u64;
                 cost.block_bytes += blocks.iter().map(Block::file_bytes).sum::<u64>();
-            }
-        }
-        Ok(())
-    }
-
-    /// Calls `visit` with up to `max` of the smallest values of a tag key from each file.
-    pub(crate) async fn for_each_tag_value(
-        &self,
-        key: &[u8],
-        max: usize,
-        mut visit: impl FnMut(&[u8]) -> Result<()>,
-    ) -> Result<()> {
-        for (file, measurement) in self.files() {
-            let mut cursor = file.reader.tag_values_of(measurement, key).await?;
-            let mut count = 0;
-            while count < max
-                && let Some(value) = cursor.next().await?
-            {
-                visit(value)?;
-                count += 1;
-                self.yield_budget.consume(100).await;
             }
         }
         Ok(())

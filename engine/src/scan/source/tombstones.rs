@@ -58,6 +58,13 @@ impl<D: Disk> FileSource<D> {
         locate(bitmap, position).is_none_or(|(byte, bit)| bitmap[byte] & bit != 0)
     }
 
+    /// Returns false if no row of the measurement is deleted.
+    pub(crate) fn may_be_masked(&self, measurement: &[u8], yield_budget: &YieldBudget) -> bool {
+        let Some(FileTombstones { of_shard, file, .. }) = &self.tombstones else { return false };
+        yield_budget.record(SELECT_NS * of_shard.len() as u64);
+        of_shard.iter().any(|tombstone| tombstone.masks_file(*file) && tombstone.may_mask(measurement))
+    }
+
     /// Returns the deleted rows of a series.
     #[inline]
     pub(crate) fn tombstones_for_series(&self, position: u32, key: &[u8]) -> Vec<Mask> {

@@ -514,15 +514,30 @@ impl<D: Disk> TsmReader<D> {
         self.find_postings(&[&prefix[..], value].concat()).await
     }
 
+    /// Returns the number of series of a measurement, without decoding their positions.
+    pub(crate) async fn series_count_of(&self, measurement: &FileMeasurement) -> Result<usize> {
+        let Some(key) = measurement.all_series_key() else { return Ok(0) };
+        self.read_postings(&key, |bytes| postings::count(bytes, self.meta().series)).await
+    }
+
     async fn find_postings(&self, key: &[u8]) -> Result<Positions> {
-        let (directory, mut positions) = (self.tag_directory().await?, Vec::new());
-        let at = directory.partition_point(|page| page.first_key.as_slice() <= key);
-        let Some(at) = at.checked_sub(1) else { return Ok(positions) };
-        let (page, offset) = (self.tag_page(&directory[at]).await?, directory[at].offset);
-        if let Some(bytes) = self.or_corrupt(offset, page.find(key))? {
-            self.or_corrupt(offset, self.decode_positions(bytes, &mut positions))?;
-        }
+        let mut positions = Vec::new();
+        self.read_postings(key, |bytes| self.decode_positions(bytes, &mut positions)).await?;
         Ok(positions)
+    }
+
+    /// Applies `decode` to the posting list of `key`. Returns the default if there is none.
+    async fn read_postings<T: Default>(
+        &self,
+        key: &[u8],
+        decode: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
+    ) -> Result<T> {
+        let directory = self.tag_directory().await?;
+        let at = directory.partition_point(|page| page.first_key.as_slice() <= key);
+        let Some(at) = at.checked_sub(1) else { return Ok(T::default()) };
+        let page = self.tag_page(&directory[at]).await?;
+        let decoded = page.find(key).and_then(|bytes| bytes.map(decode).transpose());
+        Ok(self.or_corrupt(directory[at].offset, decoded)?.unwrap_or_default())
     }
 
     /// Appends the positions of an encoded posting list to `out`.

@@ -17,8 +17,8 @@ use crate::tsm::tag_page::{TagPage, take_entry};
 pub struct TagValues<D: Disk> {
     reader: TsmReader<D>,
     directory: TagDirectory,
-    /// The prefix shared by all entries of this tag key.
-    prefix: [u8; KEY_PREFIX_BYTES],
+    /// The prefix shared by all selected entries.
+    prefix: Vec<u8>,
     page: Rc<TagPage>,
     /// Index of the page after `page`.
     next_page: usize,
@@ -52,7 +52,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(TagValues {
             reader: self.clone(),
             directory,
-            prefix,
+            prefix: prefix.to_vec(),
             page: Rc::default(),
             next_page,
             at: 0,
@@ -68,6 +68,13 @@ impl<D: Disk> TagValues<D> {
         let key = [&self.prefix, value].concat();
         let after = self.directory.partition_point(|page| page.first_key <= key);
         self.next_page = self.next_page.max(after.saturating_sub(1));
+    }
+
+    /// Restricts an unused cursor to the values that start with `value_prefix`.
+    pub(crate) fn starting_with(mut self, value_prefix: &[u8]) -> Self {
+        self.skip_pages_before(value_prefix);
+        self.prefix.extend_from_slice(value_prefix);
+        self
     }
 
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
@@ -102,14 +109,17 @@ impl<D: Disk> TagValues<D> {
         self.or_corrupt(self.reader.decode_positions(bytes, out))
     }
 
-    /// Advances to the page's next entry and returns whether it belongs to the tag key. If the entry belongs
-    /// to a later tag key, ends the iteration.
+    /// Advances to the page's next entry and returns whether it is selected. If it comes after the
+    /// selected ones, ends the iteration.
     fn next_entry(&mut self) -> Result<bool, DecodeError> {
         let mut rest = &self.page.bytes[self.at..];
         let positions = take_entry(&mut rest, &mut self.key)?;
         self.at = self.page.bytes.len() - rest.len();
         self.positions = self.at - positions.len()..self.at;
-        let head = self.key.get(..KEY_PREFIX_BYTES).ok_or(DecodeError("tag page: key is too short"))?;
+        if self.key.len() < KEY_PREFIX_BYTES {
+            return Err(DecodeError("tag page: key is too short"));
+        }
+        let head = self.key.get(..self.prefix.len()).unwrap_or(&self.key);
         if head > &self.prefix[..] {
             (self.at, self.next_page) = (self.page.bytes.len(), self.directory.len());
         }

@@ -1,5 +1,7 @@
 //! Checks that schema queries reuse earlier work, and that this never makes a result stale.
 
+mod catalogs;
+
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::Result;
 use tidemark_engine::codec::Format;
@@ -42,11 +44,19 @@ fn matches(filter: Option<&TagFilter>, key: &[u8]) -> bool {
         b"_name" => series_key::measurement(key),
         name => series_key::tag_value(key, name).unwrap_or_default(),
     };
+    // The patterns are literals, with or without an anchor.
+    let search = |name: &[u8], pattern: &str| match pattern.strip_prefix('^') {
+        Some(prefix) => tag(name).starts_with(prefix.as_bytes()),
+        None => String::from_utf8_lossy(&tag(name)).contains(pattern),
+    };
     filter.is_none_or(|filter| match filter {
+        TagFilter::Matches { name, pattern } => search(name, pattern),
         TagFilter::Equal { name, value } => *tag(name) == **value,
         TagFilter::NotEqual { name, value } => *tag(name) != **value,
-        TagFilter::NotMatches { name, pattern } => !String::from_utf8_lossy(&tag(name)).contains(&**pattern),
-        _ => panic!("the model does not support {filter:?}"),
+        TagFilter::NotMatches { name, pattern } => !search(name, pattern),
+        TagFilter::Constant(constant) => *constant,
+        TagFilter::And(parts) => parts.iter().all(|part| matches(Some(part), key)),
+        TagFilter::Or(parts) => parts.iter().any(|part| matches(Some(part), key)),
     })
 }
 
@@ -77,8 +87,12 @@ fn key(number: u64) -> String {
 
 impl Fixture {
     fn new() -> Result<Self> {
+        Self::with_block_cache(16 << 20)
+    }
+
+    fn with_block_cache(bytes: u64) -> Result<Self> {
         let mut options = StoreOptions { shards: (0..WEEKS).map(shard).collect(), ..options(0, &[0]) };
-        options.pools.block_cache_bytes = 16 << 20;
+        options.pools.block_cache_bytes = bytes;
         Ok(Self { store: block_on(open(&SimDisk::new(1), options))?, now: SECOND, values: BTreeSet::new() })
     }
 
@@ -146,19 +160,20 @@ impl Fixture {
             }
         }
         let all = by_name.into_iter();
-        match request.kind {
+        match &request.kind {
             Measurements => SchemaQueryReply::Measurements(all.map(|(name, _)| name).take(limit).collect()),
             Schema => SchemaQueryReply::Schema(Vec::from_iter(all.map(|(measurement, (keys, fields))| {
                 let tags = keys.iter().flat_map(|key| series_key::tags(key)).map(|(tag, _)| tag.into_owned());
                 let tag_keys = Vec::from_iter(BTreeSet::from_iter(tags));
                 MeasurementSchema { measurement, fields: Vec::from_iter(fields), tag_keys }
             }))),
-            TagValues { .. } => {
+            TagValues { keys: listed } => {
                 SchemaQueryReply::TagValues(Vec::from_iter(all.flat_map(|(name, (keys, _))| {
-                    let hosts = keys
+                    let tags = keys.iter().flat_map(|key| series_key::tags(key));
+                    let values = tags.map(|(tag, value)| (name.clone(), tag.to_vec(), value.to_vec()));
+                    BTreeSet::from_iter(values.filter(|(_, tag, _)| listed.contains(tag)))
                         .into_iter()
-                        .filter_map(|key| series_key::tag_value(&key, b"host").map(Vec::from));
-                    hosts.take(limit).map(move |host| (name.clone(), b"host".to_vec(), host))
+                        .take(limit)
                 })))
             }
             _ => SchemaQueryReply::Series(all.flat_map(|(_, (keys, _))| keys).take(limit).collect()),
