@@ -40,7 +40,10 @@ impl ChunkStream for NoStream {
 }
 
 fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
-    let tag = |name: &[u8]| series_key::tag_value(key, name).unwrap_or_default().into_owned();
+    let tag = |name: &[u8]| match name {
+        TagFilter::MEASUREMENT => series_key::measurement(key).into_owned(),
+        _ => series_key::tag_value(key, name).unwrap_or_default().into_owned(),
+    };
     let search = |pattern: &str, value: &[u8]| {
         regex::bytes::Regex::new(pattern).expect("invalid regex").is_match(value)
     };

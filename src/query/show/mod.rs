@@ -20,7 +20,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::scan::page::{ItemKind, ItemOrder};
-use tidemark_engine::task::sort::drop_gradually;
+use tidemark_engine::task::sort::{drop_gradually, sorted};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
@@ -162,31 +162,37 @@ pub async fn measurements(
     let (scope, has_policy_columns) = scope(statement, context, meta, user)?;
     let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
     let names = MeasurementFilter::new(&sources)?;
-    let mut rows = BTreeSet::new();
+    let page = Page { limit: statement.limit, offset: statement.offset };
+    let count_max = if statement.condition.is_none() { page.rows_needed() } else { 0 };
+    let mut rows = Vec::new();
     for (database, retention_policy) in scope {
         let policies = match &retention_policy {
             Some(policy) => vec![source.resolve_policy(&database, policy)?],
             None => source.policies(&database)?,
         };
         let matching = match &statement.condition {
-            Some(condition) => Some(measurements_where(condition, source, &policies, context).await?),
+            Some(condition) => Some(measurements_where(condition, &names, source, &policies, context).await?),
             None => None,
         };
         for policy in policies {
-            let mut measurement_names = schema::measurements(source, &policy, &names, context).await?;
-            if let Some(matching) = &matching {
-                measurement_names.retain(|name| matching.contains(name));
-            }
-            rows.extend(measurement_names.into_iter().map(|name| match has_policy_columns {
-                true => {
-                    vec![name, database.clone().into_bytes(), policy.retention_policy.clone().into_bytes()]
+            let found = match &matching {
+                // They are known already, unless the result tells the policies apart.
+                Some(matching) if !has_policy_columns => matching.iter().cloned().collect(),
+                _ => schema::first_measurements(source, &policy, &names, count_max, context).await?,
+            };
+            for name in found {
+                context.yield_budget.consume(ROW_NS).await;
+                if matching.as_ref().is_none_or(|matching| matching.contains(&name)) {
+                    let location = [&database, &policy.retention_policy];
+                    rows.push((name, has_policy_columns.then(|| location.map(|it| it.as_bytes().to_vec()))));
                 }
-                false => vec![name],
-            }));
+            }
         }
     }
-    let rows = rows.into_iter().map(|row| row.into_iter().map(Cell::String).collect());
-    let page = Page { limit: statement.limit, offset: statement.offset };
+    let rows = sorted(rows, context.yield_budget).await.into_iter();
+    let rows = rows.map(|(name, location)| {
+        std::iter::once(name).chain(location.into_iter().flatten()).map(Cell::String).collect()
+    });
     let columns: &[&str] =
         if has_policy_columns { &["name", "database", "retention policy"] } else { &["name"] };
     send_page(sink, context.yield_budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
@@ -221,27 +227,27 @@ fn scope(
     })
 }
 
-/// Returns the measurements that satisfy a condition in any of the retention policies.
+/// Returns the `selected` measurements that satisfy a condition in any of the retention policies.
 ///
 /// The condition applies to measurements rather than series. `a = 'x'` matches if any series has that value.
 /// `a != 'x'` matches if the measurement has the tag and no series has that value.
 async fn measurements_where(
     condition: &Expr,
+    selected: &MeasurementFilter,
     source: &impl DataSource,
     policies: &[super::PolicyName],
     context: &ShowContext<'_>,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
     let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
-    let (all, unfiltered) = (MeasurementFilter::all(), Condition::default());
     let mut values: TagValues = BTreeMap::new();
     let mut names = BTreeSet::new();
     for policy in policies {
-        names.extend(schema::measurements(source, policy, &all, context).await?);
+        names.extend(schema::measurements(source, policy, selected, context).await?);
         if tags.is_empty() {
             continue;
         }
-        let stored = schema::tag_values(source, policy, &all, &tags, &unfiltered, 0, context).await?;
+        let stored = schema::tag_values(source, policy, selected, &tags, context).await?;
         for (measurement, tag, value) in stored {
             values.entry(tag).or_default().entry(measurement).or_default().push(value);
             context.yield_budget.consume(ROW_NS).await;

@@ -1,22 +1,21 @@
 //! Sends schema queries to all cores and merges the replies.
 
-use std::rc::Rc;
+use std::collections::BTreeMap;
 
 use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
 use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
-use tidemark_influxql::regex::Pattern;
 use tidemark_model::TimeRange;
 
-use super::ShowContext;
+use super::{ROW_NS, ShowContext};
 use crate::compile::condition::{self, TimeContext};
 use crate::error::{QueryError, Result, bail};
 use crate::source::merge_schema::merge_schema_replies;
 use crate::source::resolve_policy;
 use crate::source::{DataSource, PolicyName};
-use crate::tag_filter::tag_filter;
+use crate::tag_filter::{regex_filter, tag_filter, value_filter};
 
 /// The measurements that a FROM clause selects.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +23,7 @@ pub struct MeasurementFilter {
     /// Set if there is no FROM clause.
     matches_all: bool,
     exact: Vec<Vec<u8>>,
-    patterns: Vec<Rc<Pattern>>,
+    patterns: Vec<TagFilter>,
 }
 
 impl MeasurementFilter {
@@ -78,17 +77,19 @@ impl MeasurementFilter {
     fn add(&mut self, measurement: &Measurement) -> Result<()> {
         match &measurement.name {
             MeasurementName::Name(name) if !name.is_empty() => self.exact.push(name.as_bytes().to_vec()),
-            MeasurementName::Regex(regex) => self.patterns.push(Rc::new(regex.compile()?)),
+            MeasurementName::Regex(regex) => {
+                self.patterns.push(regex_filter(regex, TagFilter::MEASUREMENT.into(), false))
+            }
             _ => bail!("invalid measurement"),
         }
         Ok(())
     }
 
-    #[inline]
-    pub(crate) fn contains(&self, name: &[u8]) -> bool {
-        self.matches_all
-            || self.exact.iter().any(|exact| exact == name)
-            || self.patterns.iter().any(|pattern| pattern.is_match(name))
+    /// Returns a series filter that selects the same measurements.
+    fn by_name(&self) -> Option<TagFilter> {
+        let exact =
+            self.exact.iter().map(|name| value_filter(name.clone(), TagFilter::MEASUREMENT.into(), false));
+        (!self.matches_all).then(|| TagFilter::any(exact.chain(self.patterns.iter().cloned())))
     }
 
     /// Returns the selected names, or `None` for all measurements. Regexes are resolved with a schema query.
@@ -177,15 +178,25 @@ pub async fn measurements(
     names: &MeasurementFilter,
     context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
+    first_measurements(source, policy, names, 0, context).await
+}
+
+/// Returns sorted measurement names. If `count_max` is not 0, it may omit all but the first `count_max`.
+pub(super) async fn first_measurements(
+    source: &impl DataSource,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
+    count_max: u64,
+    context: &ShowContext<'_>,
+) -> Result<Vec<Vec<u8>>> {
     let kind = SchemaQueryKind::Measurements;
-    let mut measurements =
-        match query_schema(source, policy, context, None, TimeRange::ALL, None, kind, 0).await? {
-            None => Vec::new(),
-            Some(SchemaQueryReply::Measurements(all)) => all,
-            Some(_) => return unexpected_reply(),
-        };
-    measurements.retain(|name| names.contains(name));
-    Ok(measurements)
+    match query_schema(source, policy, context, None, TimeRange::ALL, names.by_name(), kind, count_max)
+        .await?
+    {
+        None => Ok(Vec::new()),
+        Some(SchemaQueryReply::Measurements(names)) => Ok(names),
+        Some(_) => unexpected_reply(),
+    }
 }
 
 pub async fn schema(
@@ -215,27 +226,33 @@ async fn series_filters(
     let Some(expr) = &condition.expr else {
         return Ok(vec![(None, names.resolve(source, policy, context).await?)]);
     };
-    let mut groups: Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)> = Vec::new();
+    // The measurements by those names in the condition that are fields in them.
+    let (compared, mut groups) = (crate::tag_filter::names(expr), BTreeMap::<Vec<&str>, Vec<_>>::new());
     for schema in schema(source, policy, names, TimeRange::ALL, context).await? {
-        let is_field = |name: &str| {
+        let is_field = |name: &&str| {
             schema.fields.iter().any(|(field, _)| field == name.as_bytes())
                 && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
         };
-        let filter = Some(tag_filter(expr, &is_field)?);
-        match groups.iter_mut().find(|(existing, _)| *existing == filter) {
-            Some((_, measurements)) => measurements.get_or_insert_default().push(schema.measurement),
-            None => groups.push((filter, Some(vec![schema.measurement]))),
-        }
+        groups
+            .entry(compared.iter().copied().filter(is_field).collect())
+            .or_default()
+            .push(schema.measurement);
+        context.yield_budget.consume(ROW_NS).await;
     }
-    Ok(groups)
+    let filters = groups.into_iter().map(|(fields, measurements)| {
+        Ok((Some(tag_filter(expr, &|name| fields.contains(&name))?), Some(measurements)))
+    });
+    filters.collect()
 }
 
-/// Concatenates lists, reusing the first one's allocation.
-fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
-    let mut lists = lists.into_iter();
-    let mut first = lists.next().unwrap_or_default();
-    lists.for_each(|list| first.extend(list));
-    first
+/// Returns the filter for a condition that tests only the listed tag. That needs no schema, because a
+/// measurement in which the name is a field has no values to list.
+fn listed_tag_filter(condition: &Condition, kind: &SchemaQueryKind) -> Option<TagFilter> {
+    let SchemaQueryKind::TagValues { keys } = kind else { return None };
+    let (Some(expr), [key]) = (&condition.expr, keys.as_slice()) else { return None };
+    let tests_only_key = crate::tag_filter::names(expr).iter().all(|name| name.as_bytes() == key);
+    // `IN` is an error for a field, which only the schema reveals.
+    (tests_only_key && tag_filter(expr, &|_| true).is_ok()).then(|| tag_filter(expr, &|_| false).ok())?
 }
 
 /// Returns the queries that together cover the series that match a condition.
@@ -249,7 +266,11 @@ pub(super) async fn queries(
     context: &ShowContext<'_>,
 ) -> Result<Vec<SchemaQuery>> {
     let (mut queries, time, budget_bytes) = (Vec::new(), condition.time(), context.budget_bytes);
-    for (series, measurements) in series_filters(source, policy, names, condition, context).await? {
+    let filters = match listed_tag_filter(condition, kind) {
+        Some(filter) => vec![(Some(filter), names.resolve(source, policy, context).await?)],
+        None => series_filters(source, policy, names, condition, context).await?,
+    };
+    for (series, measurements) in filters {
         if !time.is_empty() && measurements.as_ref().is_none_or(|names| !names.is_empty()) {
             let (shards, kind) = (Vec::new(), kind.clone());
             queries.push(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
@@ -258,29 +279,21 @@ pub(super) async fn queries(
     Ok(queries)
 }
 
-/// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, the
-/// result may omit all but the first `count_max` values of each measurement.
-pub(crate) async fn tag_values(
+/// Returns the measurement, key and value of all tags with these keys.
+pub(super) async fn tag_values(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
     keys: &[Vec<u8>],
-    condition: &Condition,
-    count_max: u64,
     context: &ShowContext<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    let mut values: Vec<Vec<_>> = Vec::new();
-    for (filter, measurements) in series_filters(source, policy, names, condition, context).await? {
-        let kind = SchemaQueryKind::TagValues { keys: keys.to_vec() };
-        match query_schema(source, policy, context, measurements, condition.time(), filter, kind, count_max)
-            .await?
-        {
-            None => {}
-            Some(SchemaQueryReply::TagValues(tag_values)) => values.push(tag_values),
-            Some(_) => return unexpected_reply(),
-        }
+    let measurements = names.resolve(source, policy, context).await?;
+    let kind = SchemaQueryKind::TagValues { keys: keys.to_vec() };
+    match query_schema(source, policy, context, measurements, TimeRange::ALL, None, kind, 0).await? {
+        None => Ok(Vec::new()),
+        Some(SchemaQueryReply::TagValues(values)) => Ok(values),
+        Some(_) => unexpected_reply(),
     }
-    Ok(concat(values))
 }
 
 /// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.
