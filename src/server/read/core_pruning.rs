@@ -90,6 +90,11 @@ impl TagCoreIndex {
         CoreSet(matching.0 | self.unindexed.0)
     }
 
+    /// Returns whether every core with series had too many to index. New series do not change that.
+    pub(crate) fn is_overflowing(&self) -> bool {
+        self.cores.is_empty() && self.unindexed != CoreSet::NONE
+    }
+
     /// Returns whether the index could exclude any core for `filter`.
     pub(crate) fn can_prune(filter: &TagFilter) -> bool {
         Self::default().cores_for(filter) != CoreSet::ALL

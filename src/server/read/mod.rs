@@ -229,6 +229,7 @@ impl FanOut {
             let candidates = index.cores_for(filter);
             by_core.retain(|core, _| candidates.may_contain(*core));
         } else if TagCoreIndex::can_prune(filter)
+            && !self.cache.borrow().has_overflowing_index(&cache_key)
             && self.cores.runtime().monotonic_ns() >= self.next_index_build_ns.get()
         {
             self.next_index_build_ns.set(u64::MAX);

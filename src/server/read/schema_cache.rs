@@ -171,6 +171,11 @@ impl SchemaCache {
         self.entries.get(key).map(|entry| (entry.schema_version, entry.value.clone()))
     }
 
+    /// Returns whether the entry is a [`TagCoreIndex`], however old, that is not worth building again.
+    pub(crate) fn has_overflowing_index(&self, key: &SchemaCacheKey) -> bool {
+        matches!(self.get_unchecked(key), Some((_, CachedValue::TagIndex(index))) if index.is_overflowing())
+    }
+
     /// Caches a value, replacing any previous one. Does nothing if the value is too large.
     pub(crate) fn insert(&mut self, key: SchemaCacheKey, schema_version: u64, value: CachedValue) {
         let Some(bytes) = value.bytes().map(|bytes| bytes + key.bytes()) else { return };
