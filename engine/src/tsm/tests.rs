@@ -686,15 +686,3 @@ fn invalid_file_is_reported_as_corrupt() {
         }
     });
 }
-
-#[test]
-fn tiny_series_in_a_cached_page_are_found_by_position() {
-    let point = |time| BTreeMap::from([(b"v".to_vec(), BTreeMap::from([(time, Value::Boolean(true))]))]);
-    let model: Model = (0..100).map(|at| (format!("m,id={at:03}").into_bytes(), point(at))).collect();
-    let disk = disk();
-    block_on(write_to(&disk, PATH, &model, Encodings::HOT));
-    let reader = block_on(open(&disk, PATH));
-    block_on(read_all(&reader)).expect("failed to read the file");
-    let time_at = |at| Some(reader.only_block(&reader.cached_series_at(at)?).ok()??.min_time);
-    assert_eq!(Vec::from_iter((0..).map_while(time_at)), Vec::from_iter(0..100));
-}

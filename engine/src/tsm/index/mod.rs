@@ -35,13 +35,11 @@ mod top_level;
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
-use std::iter::successors;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
 use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
-use tidemark_model::varint::take_prefixed;
 
 use super::block::{BlockExtent, GroupChunks, take_chunks};
 use super::key_compression::take_key;
@@ -58,8 +56,6 @@ pub use self::top_level::{TopEntry, TopLevel};
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
 const PAGE_HEADER_BYTES: usize = 32;
-/// A directory has at most one entry for this many bytes, so that it enlarges its page by at most an eighth.
-const BYTES_PER_DIRECTORY_ENTRY: usize = 32;
 const CONTINUES: u32 = 1;
 
 const INLINE: u8 = 1;
@@ -77,8 +73,8 @@ pub struct IndexPage {
     pub series: u32,
     entries: Range<usize>,
     layouts: PageLayouts,
-    /// Where the keys of evenly spaced series end, once a series has been looked up by its position.
-    directory: OnceCell<Box<[u32]>>,
+    /// The range of each series' block entries, once a series has been looked up by its position.
+    directory: OnceCell<Box<[(u32, u32)]>>,
     /// The size of `bytes`, divided evenly among the series.
     pub(super) bytes_per_series: usize,
     /// The key before the first one of a slice. Empty at the start of the page.
@@ -178,46 +174,28 @@ impl IndexPage {
             + self.previous_key.capacity()
             + self.layouts.memory_bytes()
             + size_of::<Self>()
-            + size_of::<u32>() * self.directory_length()
+            + size_of::<(u32, u32)>() * self.directory_length()
     }
 
-    /// Returns the binary logarithm of the number of series per directory entry.
-    #[inline]
-    fn directory_shift(&self) -> u32 {
-        BYTES_PER_DIRECTORY_ENTRY.ilog2().saturating_sub(self.bytes_per_series.max(1).ilog2())
-    }
-
-    /// A slice has no directory.
+    /// A slice has no directory. Nor has a page of tiny series, which it would enlarge by more than an
+    /// eighth.
     fn directory_length(&self) -> usize {
-        if self.slice_offset == 0 { self.series.div_ceil(1 << self.directory_shift()) as usize } else { 0 }
+        if self.slice_offset == 0 && self.bytes_per_series >= 64 { self.series as usize } else { 0 }
     }
 
     /// Returns the range of a series' block entries, unless only a cursor can find them.
     pub(super) fn entries_at(&self, position: u32) -> Option<Range<usize>> {
-        let (index, shift) = (position.checked_sub(self.first_position)?, self.directory_shift());
-        let next_key_end = |at| self.key_end(self.prefixed_at(at)?.end);
         let directory = self.directory.get_or_init(|| {
-            let ends = successors(self.key_end(self.entries.start), |at| next_key_end(*at));
-            ends.step_by(1 << shift).take(self.directory_length()).map(|at| at as u32).collect()
+            let (mut at, mut key) = (self.entries.start, Vec::new());
+            let next = |_| {
+                let entries;
+                (entries, at) = self.decode_series(at, &mut key).ok()??;
+                Some((entries.start as u32, entries.end as u32))
+            };
+            (0..self.directory_length()).map_while(next).collect()
         });
-        let listed = *directory.get((index >> shift) as usize)? as usize;
-        self.prefixed_at((0..index % (1 << shift)).try_fold(listed, |at, _| next_key_end(at))?)
-    }
-
-    /// Skips the key at offset `at`. Unlike decoding, this does not need the previous key.
-    fn key_end(&self, at: usize) -> Option<usize> {
-        let mut rest = self.bytes.get(at..self.entries.end)?;
-        let _shared_length = take_varint(&mut rest).ok()?;
-        Some(self.prefixed_at(self.entries.end - rest.len())?.end)
-    }
-
-    /// Returns the range of the bytes whose length is at offset `at`.
-    #[inline]
-    fn prefixed_at(&self, at: usize) -> Option<Range<usize>> {
-        let mut rest = self.bytes.get(at..self.entries.end)?;
-        let length = take_prefixed(&mut rest)?.len();
-        let end = self.entries.end - rest.len();
-        Some(end - length..end)
+        let (start, end) = *directory.get(position.checked_sub(self.first_position)? as usize)?;
+        Some(start as usize..end as usize)
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
