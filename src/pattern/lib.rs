@@ -8,7 +8,9 @@
 //! know InfluxQL's syntax, or what the texts mean.
 
 mod automaton;
+mod limits;
 mod list;
+mod nfa;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -16,23 +18,11 @@ mod tests;
 use std::fmt;
 
 use automaton::Automaton;
+pub use limits::Limits;
 use split::Split;
 
 /// A shorter list compiles in about a millisecond, and its automaton matches faster.
 const LIST_BYTES_MIN: usize = 1 << 10;
-
-/// The limits of one compilation.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// The size of an automaton.
-    pub automaton_bytes: usize,
-    /// The compiler's memory, besides that of a list, which is at most nine times its length.
-    pub memory_bytes: usize,
-}
-
-impl Limits {
-    pub const MAX: Self = Self { automaton_bytes: 10 << 20, memory_bytes: usize::MAX };
-}
 
 /// Why a pattern does not compile.
 #[derive(Debug, Clone)]

@@ -87,10 +87,6 @@ impl List {
         self.items.iter().all(|item| self.byte(item, 0) == Some(START))
     }
 
-    pub(crate) fn may_match_empty(&self) -> bool {
-        self.items.iter().any(|item| slice(&self.bytes, item).iter().all(|byte| matches!(*byte, START | END)))
-    }
-
     /// Returns whether an item matches `text` from `start` to an end that `accept` returns true for.
     #[inline]
     pub(crate) fn is_match_at(
@@ -166,6 +162,6 @@ fn slice<'a>(bytes: &'a [u8], range: &Range<u32>) -> &'a [u8] {
     &bytes[range.start as usize..range.end as usize]
 }
 
-pub(crate) fn first_char(text: &[u8]) -> Option<char> {
+fn first_char(text: &[u8]) -> Option<char> {
     text[..text.len().min(4)].utf8_chunks().next()?.valid().chars().next()
 }

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use regex_automata::nfa::thompson::NFA;
 use regex_syntax::ast::Ast;
 use regex_syntax::ast::parse::Parser;
 
-use crate::Limits;
-use crate::automaton::{Automaton, syntax_bytes};
-use crate::list::{Case, List, first_char, list_length};
+use crate::limits::{Limits, syntax_bytes};
+use crate::list::{Case, List, list_length};
+use crate::nfa::{self, Run};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Split {
@@ -23,7 +24,7 @@ enum Side {
     Anything,
     /// The start or the end of the text.
     Edge,
-    Automaton(Automaton),
+    Automaton(NFA),
 }
 
 impl Split {
@@ -43,15 +44,13 @@ impl Split {
             "" if list.is_anchored() => Side::Edge,
             "" | ".*" => Side::Anything,
             "^" => Side::Edge,
-            _ if list.may_match_empty() => return None,
-            // The item's first character is included, so that an assertion such as `\b` can see it.
-            _ => Side::Automaton(Automaton::new(&format!(r"{flags}{before}(?s:.)\z"), limits).ok()?),
+            _ => Side::Automaton(nfa::compile(&format!("{flags}{before}"), limits)?),
         };
         limits.memory_bytes = limits.memory_bytes.saturating_sub(before.memory_bytes());
         let after = match after {
             "" | ".*" => Side::Anything,
             "$" => Side::Edge,
-            _ => Side::Automaton(Automaton::new(&format!("{flags}{after}"), limits).ok()?),
+            _ => Side::Automaton(nfa::compile(&format!("{flags}{after}"), limits)?),
         };
         Some(Self { before, list, after })
     }
@@ -62,25 +61,42 @@ impl Split {
 
     pub(crate) fn is_match(&self, text: &[u8]) -> bool {
         let last_start = if matches!(self.before, Side::Edge) { 0 } else { text.len() };
-        // Each automaton runs at most once per position, however many items begin or end there.
-        let mut tried_ends = BTreeSet::new();
-        (0..=last_start).any(|start| {
-            let mut is_preceded = None;
-            while tried_ends.first().is_some_and(|end| *end < start) {
-                tried_ends.pop_first();
-            }
-            self.list.is_match_at(text, start, |end| {
-                if let Side::Automaton(before) = &self.before
-                    && !*is_preceded.get_or_insert_with(|| before.is_match(through_char(text, start)))
+        // Each side reads the text at most once, and only if an item occurs in it.
+        let (mut before, mut after) = (None, None);
+        // A later item can end earlier, so an end waits here until the search has reached it.
+        let mut ends = BTreeSet::new();
+        for start in 0..=last_start {
+            let is_complete = self.list.is_match_at(text, start, |end| {
+                if let Side::Automaton(nfa) = &self.before
+                    && before.get_or_insert_with(|| Run::unanchored(nfa, text)).advance_to(start)
+                        != Some(start)
                 {
                     return false;
                 }
                 match &self.after {
                     Side::Anything => true,
                     Side::Edge => end == text.len(),
-                    Side::Automaton(after) => tried_ends.insert(end) && after.is_match_at(text, end),
+                    Side::Automaton(nfa) => {
+                        after.get_or_insert_with(|| Run::anchored(nfa, text));
+                        ends.insert(end);
+                        false
+                    }
                 }
-            })
+            });
+            if is_complete {
+                return true;
+            }
+            if let Some(after) = &mut after
+                && ends.remove(&start)
+            {
+                after.start_at(start);
+            }
+        }
+        after.is_some_and(|mut after| {
+            for end in ends {
+                after.start_at(end);
+            }
+            after.advance_to(text.len()).is_some()
         })
     }
 }
@@ -89,14 +105,10 @@ impl Side {
     fn memory_bytes(&self) -> usize {
         match self {
             Self::Anything | Self::Edge => 0,
-            Self::Automaton(automaton) => automaton.memory_bytes,
+            // A run takes less than its NFA.
+            Self::Automaton(nfa) => 2 * nfa.memory_usage(),
         }
     }
-}
-
-/// Returns `text` up to the end of the character at `at`.
-fn through_char(text: &[u8], at: usize) -> &[u8] {
-    &text[..at + first_char(&text[at..]).map_or(0, char::len_utf8)]
 }
 
 /// Returns the text before the longest list, the list without its parentheses, and the text after it. The

@@ -29,6 +29,18 @@ fn list_of_5000_hosts_takes_little_more_than_its_text() {
     check(unescaped, "a%b", "");
 }
 
+/// A search from each item would take many minutes.
+#[test]
+fn text_with_many_items_is_read_once() {
+    let list = Vec::from_iter((0..400).map(|item| item.to_string())).join("|");
+    let text = "17 ".repeat(200_000);
+    for pattern in [format!("({list}).*error"), format!("error.*({list})")] {
+        let pattern = Pattern::new(&pattern, Limits::MAX).unwrap();
+        assert!(!pattern.is_match(text.as_bytes()));
+        assert!(pattern.is_match(format!("error {text} error").as_bytes()));
+    }
+}
+
 /// Joins up to `count_max` of the words.
 fn words(words: &'static str, count_max: usize) -> impl Strategy<Value = String> {
     vec(select(Vec::from_iter(words.split(' '))), 0..=count_max).prop_map(|words| words.concat())
@@ -38,7 +50,7 @@ fn pattern() -> impl Strategy<Value = String> {
     let side = || {
         prop_oneof![
             words("^ $", 1),
-            words(r"^ $ a b+ .* [ab] (a|k) (?-u:\b) \b (?m:$) é", 2),
+            words(r"^ $ a b+ .* [ab] (a|k) (a*|b)+? [^a]{2} (?-u:\b) (?-u:\B) \b (?m:$) é", 2),
             words(r"^ $ a ( ) (?: [ ] \ | * ? {2} (?i) (?s) (?x) # \x", 2),
         ]
     };
