@@ -138,6 +138,7 @@ fn list_of_5000_hosts_is_matched_with_any_anchors() {
         let reply = client.request("POST", "/query?db=db&epoch=s", &[FORM], form.as_bytes());
         assert!(reply.body.contains(expected), "{statement}: {:.200}", reply.body);
     };
+    check("SELECT sum(v) FROM m WHERE host =~ /^ALL$/", "[0,1]");
     check("SELECT sum(v) FROM m WHERE host =~ /ALL$/", "[0,5]");
     check("SELECT sum(v) FROM m WHERE host !~ /ALL/", "[0,8]");
     check(r"SELECT sum(v) FROM m WHERE s =~ /^ALL:\d*$/", "[0,2]");
@@ -166,4 +167,20 @@ fn largest_request_does_not_shrink_as_cores_are_added() {
     };
     assert!(query(3 << 20).contains("[0,3]"));
     assert!(query(5 << 20).contains("12582912 bytes of memory; split it or raise [engine] memory"));
+}
+
+#[test]
+fn large_gzip_writes_take_turns() {
+    let (_node, client) = start("");
+    let text = format!("#{}\n", "x".repeat(10_000)).repeat(1_400) + "m v=1 1";
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let body = gzip.write_all(text.as_bytes()).and_then(|()| gzip.finish()).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..5 {
+            scope.spawn(|| {
+                let reply = client.request("POST", "/write?db=db", &[("Content-Encoding", "gzip")], &body);
+                assert_eq!(reply.status, 204, "{}", reply.body);
+            });
+        }
+    });
 }
