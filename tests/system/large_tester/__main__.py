@@ -23,6 +23,8 @@ from .cases import CASES, START, Refused, load, write
 from .servers import InfluxDB, Machine, Tidemark, peak_mebibytes, ping, running
 
 SMALL_WRITE_INTERVAL = 0.1
+# The last is the smallest machine on which Tidemark uses 16 cores.
+MEBIBYTES = [256, 512, 1024, 2048]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -30,7 +32,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--binary", type=executable, required=True, help="the tidemarkd to test")
     add("--influxd", type=executable, default=shutil.which("influxd") or "influxd", help="the reference")
-    add("--mebibytes", type=positive, nargs="+", default=[256, 512, 1024], help="default: %(default)s")
+    add("--mebibytes", type=positive, nargs="+", default=MEBIBYTES, help="default: %(default)s")
     add("--cores", type=positive, nargs="+", default=[1, 4, 16], help="the CPUs to size for: %(default)s")
     add("--cases", choices=CASES, nargs="+", default=list(CASES), metavar="CASE", help="of: %(choices)s")
     return parser.parse_args()
@@ -77,7 +79,7 @@ def check_case(client: Client, name: str, expected: str | None) -> bool:
 
 
 def check_machine(arguments: argparse.Namespace, machine: Machine) -> bool:
-    print(f"{machine.mebibytes} MiB, {machine.cpus} CPUs", flush=True)
+    print(f"{machine.mebibytes} MiB, {machine.cpus} CPUs, of which Tidemark uses {machine.cores}", flush=True)
     try:
         expected = influxd_results(arguments.influxd, machine, arguments.cases)
         print(f"  influxd served {len(expected)} of {len(arguments.cases)} cases", flush=True)

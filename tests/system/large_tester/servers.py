@@ -22,11 +22,15 @@ class Machine:
     mebibytes: int
     cpus: int
 
+    @property
+    def cores(self) -> int:
+        """The number of cores that Tidemark chooses on this machine."""
+        return min(self.cpus, self.mebibytes // MEBIBYTES_PER_CORE)
+
 
 class Tidemark(Server):
     def configure(self, machine: Machine) -> None:
-        cores = min(machine.cpus, machine.mebibytes // MEBIBYTES_PER_CORE)
-        self.write_config("", f'[engine]\ncores = {cores}\npin-cores = "never"\n')
+        self.write_config("", f'[engine]\ncores = {machine.cores}\npin-cores = "never"\n')
 
 
 class InfluxDB(Server):
