@@ -98,6 +98,24 @@ impl<'a, S: DataSource> Listing<'a, S> {
         Ok(Some(&self.items[self.at - 1].bytes))
     }
 
+    /// Returns the rest of the next item if it starts with `prefix`. Otherwise that item remains the next.
+    pub(super) async fn next_with_prefix(&mut self, prefix: &[u8]) -> Result<Option<&[u8]>> {
+        if self.next().await?.is_none() {
+            return Ok(None);
+        }
+        let rest = self.items[self.at - 1].bytes.strip_prefix(prefix);
+        self.at -= usize::from(rest.is_none());
+        Ok(rest)
+    }
+
+    /// Skips the items that are less than `target`, which must be above all that were returned.
+    pub(super) async fn skip_to(&mut self, target: &[u8]) -> Result<()> {
+        match self.kind.order().compare(target, &self.from).is_lt() {
+            true => Ok(()),
+            false => self.seek(target.to_vec()).await,
+        }
+    }
+
     /// Continues at the first item that is at least `target`, which may have been returned before.
     pub(super) async fn seek(&mut self, target: Vec<u8>) -> Result<()> {
         let is_below = |bound: &Vec<u8>| self.kind.order().compare(&target, bound).is_lt();

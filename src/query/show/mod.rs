@@ -9,6 +9,7 @@ pub mod cardinality;
 pub mod fixture;
 mod group_counts;
 mod listing;
+mod measurement_condition;
 pub mod meta;
 mod rows;
 pub mod schema;
@@ -22,9 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::scan::page::{ItemKind, ItemOrder};
 use tidemark_engine::task::sort::{drop_gradually, sorted};
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ast::{
-    BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
-};
+use tidemark_influxql::ast::{Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source};
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
 use tidemark_model::TimeRange;
 
@@ -32,6 +31,7 @@ use super::error::{QueryError, Result, bail};
 use super::result::{Cell, ChunkSplit, ResultSink};
 use super::source::DataSource;
 use listing::Listing;
+use measurement_condition::measurements_where;
 use rows::{Page, RowSender};
 use schema::{Condition, MeasurementFilter};
 
@@ -225,82 +225,4 @@ fn scope(
         Some(NameOrAll::All) => (vec![(name.to_owned(), None)], true),
         None => (vec![(name.to_owned(), None)], false),
     })
-}
-
-/// Returns the `selected` measurements that satisfy a condition in any of the retention policies.
-///
-/// The condition applies to measurements rather than series. `a = 'x'` matches if any series has that value.
-/// `a != 'x'` matches if the measurement has the tag and no series has that value.
-async fn measurements_where(
-    condition: &Expr,
-    selected: &MeasurementFilter,
-    source: &impl DataSource,
-    policies: &[super::PolicyName],
-    context: &ShowContext<'_>,
-) -> Result<BTreeSet<Vec<u8>>> {
-    let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
-    let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
-    let mut values: TagValues = BTreeMap::new();
-    let mut names = BTreeSet::new();
-    for policy in policies {
-        names.extend(schema::measurements(source, policy, selected, context).await?);
-        if tags.is_empty() {
-            continue;
-        }
-        let stored = schema::tag_values(source, policy, selected, &tags, context).await?;
-        for (measurement, tag, value) in stored {
-            values.entry(tag).or_default().entry(measurement).or_default().push(value);
-            context.yield_budget.consume(ROW_NS).await;
-        }
-    }
-    let names: Vec<Vec<u8>> = names.into_iter().collect();
-    matching_measurements(condition, &names, &values)
-}
-
-/// Tag values by tag key, then by measurement.
-type TagValues = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<Vec<u8>>>>;
-
-fn matching_measurements(
-    condition: &Expr,
-    names: &[Vec<u8>],
-    values: &TagValues,
-) -> Result<BTreeSet<Vec<u8>>> {
-    let binary = match condition {
-        Expr::Paren(inner) => return matching_measurements(inner, names, values),
-        Expr::Binary(binary) => binary,
-        // InfluxDB's error message is the Go syntax of the expression.
-        Expr::Boolean(value) => bail!("&influxql.BooleanLiteral{{Val:{value}}}"),
-        other => bail!("invalid condition expression: {other}"),
-    };
-    let negated = match binary.op {
-        BinaryOp::And | BinaryOp::Or => {
-            let right = matching_measurements(&binary.right, names, values)?;
-            let left = matching_measurements(&binary.left, names, values)?;
-            return Ok(if binary.op == BinaryOp::And { &left & &right } else { &left | &right });
-        }
-        BinaryOp::Equal | BinaryOp::Matches => false,
-        BinaryOp::NotEqual | BinaryOp::NotMatches => true,
-        _ => bail!("invalid tag comparison operator"),
-    };
-    let symbol = binary.op.symbol();
-    let Expr::VarRef(tag) = &binary.left else {
-        bail!("left side of '{symbol}' must be a tag key");
-    };
-    let regex;
-    let matches: &dyn Fn(&[u8]) -> bool = match &binary.right {
-        Expr::String(expected) => &|value| value == expected.as_bytes(),
-        Expr::Regex(pattern) => {
-            regex = pattern.compile()?;
-            &|value| regex.is_match(value)
-        }
-        _ => bail!("right side of '{symbol}' must be a tag value string"),
-    };
-    if tag.name == "_name" {
-        return Ok(names.iter().filter(|name| matches(name) != negated).cloned().collect());
-    }
-    let by_measurement = values.get(tag.name.as_bytes()).into_iter().flatten();
-    Ok(by_measurement
-        .filter(|(_, values)| values.iter().any(|value| matches(value)) != negated)
-        .map(|(measurement, _)| measurement.clone())
-        .collect())
 }

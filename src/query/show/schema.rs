@@ -279,23 +279,6 @@ pub(super) async fn queries(
     Ok(queries)
 }
 
-/// Returns the measurement, key and value of all tags with these keys.
-pub(super) async fn tag_values(
-    source: &impl DataSource,
-    policy: &PolicyName,
-    names: &MeasurementFilter,
-    keys: &[Vec<u8>],
-    context: &ShowContext<'_>,
-) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    let measurements = names.resolve(source, policy, context).await?;
-    let kind = SchemaQueryKind::TagValues { keys: keys.to_vec() };
-    match query_schema(source, policy, context, measurements, TimeRange::ALL, None, kind, 0).await? {
-        None => Ok(Vec::new()),
-        Some(SchemaQueryReply::TagValues(values)) => Ok(values),
-        Some(_) => unexpected_reply(),
-    }
-}
-
 /// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.
 pub(crate) async fn cost(
     source: &impl DataSource,

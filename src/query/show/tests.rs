@@ -77,6 +77,8 @@ fn show_measurements_applies_filters() {
         ("SHOW MEASUREMENTS WHERE host != ''", "measurements: cpu, disk, gpu"),
         ("SHOW MEASUREMENTS WHERE host = 'server03' AND region = 'caeast'", "measurements: disk, gpu"),
         ("SHOW MEASUREMENTS WHERE (host = 'server01') OR region = 'caeast'", "measurements: cpu, disk, gpu"),
+        ("SHOW MEASUREMENTS WHERE host = 'server01' AND host = 'server02'", "measurements: cpu"),
+        ("SHOW MEASUREMENTS WHERE nope != 'x' OR host = 'server03'", "measurements: disk, gpu"),
         ("SHOW MEASUREMENTS WHERE _name = 'cpu'", "measurements: cpu"),
         ("SHOW MEASUREMENTS WHERE _name != 'cpu'", "measurements: disk, gpu, notags, we ird"),
         ("SHOW MEASUREMENTS WHERE _name =~ /^.pu$/", "measurements: cpu, gpu"),

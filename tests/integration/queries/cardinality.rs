@@ -47,6 +47,8 @@ fn series_that_exceed_the_memory_are_counted_and_listed() {
     check("SHOW SERIES EXACT CARDINALITY GROUP BY host", "800 800 800");
     check("SHOW TAG VALUES CARDINALITY WITH KEY = host", "3");
     check("SHOW TAG VALUES CARDINALITY WITH KEY = id", "2400");
+    check("SHOW MEASUREMENTS WHERE id =~ /^ff/ AND host = 'web1'", "http");
+    check("SHOW MEASUREMENTS WHERE id = 'none'", "");
     for (statement, text) in [("SHOW SERIES", key as fn(_) -> _), ("SHOW TAG VALUES WITH KEY = id", id)] {
         let mut expected = Vec::from_iter((0..SERIES).map(text));
         expected.sort();
