@@ -71,7 +71,7 @@ async fn count_measurements(
     for (policy, all) in scope {
         match schema::measurements(source, policy, all, context).await {
             Err(QueryError::MemoryLimitExceeded { .. }) => {
-                return count_prefixes(scope, series_key::measurement_escaped, context, source).await;
+                return count_measurements_of_series(scope, context, source).await;
             }
             names => distinct = union(distinct, names?, context.yield_budget).await,
         }
@@ -88,7 +88,12 @@ async fn count_all_series(
     context: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
-    let exact = count_prefixes(scope, |key| key, context, source).await;
+    // Cores return keys in this order, so they need no sorting.
+    let kind = ItemKind::Series(ItemOrder::Bytes);
+    let exact = match Listing::open(source, context, scope, &Condition::default(), kind, 0).await {
+        Ok(series) => series.count().await,
+        Err(error) => Err(error),
+    };
     let Err(QueryError::MemoryLimitExceeded { .. }) = exact else { return exact };
     let mut count = 0;
     for (policy, _) in scope {
@@ -97,19 +102,17 @@ async fn count_all_series(
     Ok(count)
 }
 
-/// Returns the number of distinct prefixes of the series keys.
-async fn count_prefixes(
+async fn count_measurements_of_series(
     scope: &[(PolicyName, MeasurementFilter)],
-    prefix_of: fn(&[u8]) -> &[u8],
     context: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
     let kind = ItemKind::Series(ItemOrder::Tags);
     let mut series = Listing::open(source, context, scope, &Condition::default(), kind, 0).await?;
     let (mut count, mut previous) = (0, Vec::new());
-    while let Some(prefix) = series.next().await?.map(prefix_of) {
-        count += u64::from(prefix != previous);
-        prefix.clone_into(&mut previous);
+    while let Some(name) = series.next().await?.map(series_key::measurement_escaped) {
+        count += u64::from(name != previous);
+        name.clone_into(&mut previous);
     }
     series.close().await;
     Ok(count)

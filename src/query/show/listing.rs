@@ -126,6 +126,17 @@ impl<'a, S: DataSource> Listing<'a, S> {
         Ok(())
     }
 
+    /// Returns the number of remaining items.
+    pub(super) async fn count(mut self) -> Result<u64> {
+        let mut count = self.items.len() - self.at;
+        while let Some(next) = self.next.take() {
+            Box::pin(self.read_page(next)).await?;
+            count += self.items.len();
+        }
+        self.close().await;
+        Ok(count as u64)
+    }
+
     /// Frees the items without blocking the core.
     pub(super) async fn close(self) {
         drop_gradually(self.items, self.context.yield_budget).await;
