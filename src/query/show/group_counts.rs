@@ -11,8 +11,8 @@ use tidemark_engine::scan::page::{ItemOrder, ItemWindow, tuple};
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_model::series_key;
 
+use super::context::{ROW_NS, ShowContext};
 use super::listing::Listing;
-use super::{ROW_NS, ShowContext};
 use crate::error::Result;
 use crate::result::{Cell, ChunkSplit, ResultSink, Series};
 use crate::source::DataSource;

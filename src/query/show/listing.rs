@@ -9,8 +9,8 @@ use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryRe
 use tidemark_engine::task::sort::{drop_gradually, sorted, union};
 use tidemark_memory::{QueryAccount, Reservation};
 
+use super::context::{ROW_NS, ShowContext};
 use super::schema::{self, Condition, MeasurementFilter, unexpected_reply};
-use super::{ROW_NS, ShowContext};
 use crate::error::{QueryError, Result, bail};
 use crate::source::{DataSource, PolicyName};
 

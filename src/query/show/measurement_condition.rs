@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use tidemark_engine::scan::page::{ItemKind, tuple};
 use tidemark_influxql::ast::{BinaryOp, Expr};
 
+use super::context::{ROW_NS, ShowContext};
 use super::listing::Listing;
 use super::schema::{self, Condition, MeasurementFilter};
-use super::{ROW_NS, ShowContext};
 use crate::error::{Result, bail};
 use crate::source::{DataSource, PolicyName};
 

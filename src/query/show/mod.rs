@@ -5,6 +5,7 @@
 //! SHOW TAG KEYS and SHOW TAG VALUES cover the whole database by default.
 
 pub mod cardinality;
+mod context;
 #[cfg(any(test, feature = "sim"))]
 pub mod fixture;
 mod group_counts;
@@ -30,34 +31,12 @@ use tidemark_model::TimeRange;
 use super::error::{QueryError, Result, bail};
 use super::result::{Cell, ChunkSplit, ResultSink};
 use super::source::DataSource;
+use context::ROW_NS;
+pub use context::ShowContext;
 use listing::Listing;
 use measurement_condition::measurements_where;
 use rows::{Page, RowSender};
 use schema::{Condition, MeasurementFilter};
-
-/// The context of one statement.
-#[derive(Debug, Clone, Copy)]
-pub struct ShowContext<'a> {
-    /// The database of the `ON` clause, or else the request's. Empty if there is none.
-    pub database: &'a str,
-    /// The retention policy of a statement without sources. Empty means the database's default.
-    pub retention_policy: &'a str,
-    /// The current time, in nanoseconds since the Unix epoch.
-    pub now: i64,
-    /// The memory limit for one schema query.
-    pub budget_bytes: u64,
-    pub yield_budget: &'a YieldBudget,
-}
-
-impl<'a> ShowContext<'a> {
-    /// Returns the statement's database, or an error if there is none.
-    pub fn required_database(&self) -> Result<&'a str> {
-        if self.database.is_empty() { Err(QueryError::database_required()) } else { Ok(self.database) }
-    }
-}
-
-/// The approximate cost in nanoseconds of producing and encoding one row.
-const ROW_NS: u64 = 300;
 
 /// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
 async fn send_page(

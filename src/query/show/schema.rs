@@ -9,7 +9,7 @@ use tidemark_engine::scan::request::{
 use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_model::TimeRange;
 
-use super::{ROW_NS, ShowContext};
+use super::context::{ROW_NS, ShowContext};
 use crate::compile::condition::{self, TimeContext};
 use crate::error::{QueryError, Result, bail};
 use crate::source::merge_schema::merge_schema_replies;
