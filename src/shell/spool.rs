@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -184,6 +184,7 @@ impl Ring {
         let file = match &mut self.file {
             Some(file) => file,
             missing => {
+                survive_file_size_limit();
                 // `/tmp` is often in memory.
                 let directory = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());
                 let file = tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile())?;
@@ -209,6 +210,12 @@ impl Ring {
         self.start = if self.length == 0 { 0 } else { (self.start + count) % self.capacity };
         Ok(())
     }
+}
+
+/// Makes a write beyond `ulimit -f` fail instead of killing the process.
+fn survive_file_size_limit() {
+    static HANDLER: Once = Once::new();
+    HANDLER.call_once(|| _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default()));
 }
 
 #[cfg(test)]

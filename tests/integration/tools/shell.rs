@@ -530,3 +530,20 @@ fn only_the_interactive_shell_shows_advice() {
         assert!(output.trim_end().ends_with(rows), "{output}");
     }
 }
+
+#[test]
+fn paused_pipe_gets_every_row_under_a_file_size_limit() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let lines: String = (0..1_000).map(|time| format!("log text=\"{time:01000}\" {time}\n")).collect();
+    assert_eq!(client.write("db=db", &lines).status, 204);
+    let (host, port) = client.address.split_once(':').unwrap();
+    let script = r#"ulimit -f 1; "$@" | (read -r header; sleep 1; wc -l)"#;
+    let output = Command::new("sh")
+        .args(["-c", script, "sh", env!("CARGO_BIN_EXE_tidemark"), "-host", host, "-port", port])
+        .args(["-database", "db", "-format", "csv", "-execute", "SELECT * FROM log"])
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "1000");
+}
