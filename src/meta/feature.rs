@@ -58,6 +58,8 @@ pub enum Feature {
     ExtendedFiles,
     /// The RPC that carries many scans or schema queries.
     ReadBatches,
+    /// The RPC with which a replica that lacks memory has a coordinator disconnect its stalled clients.
+    ShortageReports,
 }
 
 impl Feature {
@@ -89,7 +91,8 @@ impl Feature {
             | Self::ListingPages
             | Self::LongRegexLists
             | Self::ExtendedFiles
-            | Self::ReadBatches => 6,
+            | Self::ReadBatches
+            | Self::ShortageReports => 6,
         }
     }
 }

@@ -56,6 +56,8 @@ pub(super) struct Ledger {
     /// How many waiters have been admitted from each queue.
     admitted: [u64; 3],
     pub refusals: UnqueuedRefusals,
+    /// How many shortages other nodes have reported.
+    pub replica_shortages: u64,
     /// What large queries held when they were found to be paused. It is 0 unless large queries wait.
     paused_bytes: u64,
 }

@@ -85,6 +85,11 @@ impl QueryPool {
         self.ledger().waiting_total() > 0
     }
 
+    /// Tells each [`StarvationWatch`] that queries starve on a node that holds a paused scan for this one.
+    pub fn record_replica_shortage(&self) {
+        self.ledger().replica_shortages += 1;
+    }
+
     /// Returns how often a grant could not grow.
     pub fn refusals(&self) -> u64 {
         self.0.refusals.load(SeqCst)

@@ -3,7 +3,7 @@
 //! A busy pool is not enough: the panels of a dashboard often wait for each other.
 
 use super::QueryPool;
-use super::ledger::{Class, UnqueuedRefusals};
+use super::ledger::{Class, Ledger, UnqueuedRefusals};
 
 /// How long queries must make no progress. A waiting statement fails after three times as long.
 const PATIENCE_MS: u64 = 10_000;
@@ -33,12 +33,14 @@ pub struct StarvationWatch {
     queues: [(u64, Shortage); 3],
     refusals: UnqueuedRefusals,
     remote: Shortage,
+    replica_shortages: u64,
 }
 
 impl StarvationWatch {
     pub fn new(pool: &QueryPool) -> Self {
         let (queues, remote) = Default::default();
-        Self { pool: pool.clone(), queues, refusals: pool.ledger().refusals, remote }
+        let Ledger { refusals, replica_shortages, .. } = *pool.ledger();
+        Self { pool: pool.clone(), queues, refusals, remote, replica_shortages }
     }
 
     /// Returns whether a queue has stood still, other nodes keep retrying their reads, or a query has failed
@@ -56,6 +58,13 @@ impl StarvationWatch {
             is_starved |= ledger.waiting(class) > 0 && shortage.extend(now_ms);
         }
         is_starved
+    }
+
+    /// Returns whether another node has reported a shortage since the last call. That does not make this pool
+    /// starved, or two nodes would keep reporting it to each other.
+    pub fn is_replica_starved(&mut self) -> bool {
+        let count = self.pool.ledger().replica_shortages;
+        std::mem::replace(&mut self.replica_shortages, count) != count
     }
 
     /// If the queue of large queries stands still, lets them take turns in the room that is kept for running

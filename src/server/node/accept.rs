@@ -113,7 +113,8 @@ pub(crate) fn start_listening(
                 false => cores.runtime().sleep(IDLE_CHECK_INTERVAL).await,
             }
             idle = connections.tick();
-            if queries.is_starved(cores.runtime().monotonic_ns() / 1_000_000) {
+            let is_starved = queries.is_starved(cores.runtime().monotonic_ns() / 1_000_000);
+            if queries.is_replica_starved() || is_starved {
                 connections.close_stalled();
             }
             if connections.has_paused_reader() {

@@ -151,9 +151,12 @@ impl RpcDispatcher {
             // Statements. The handlers that take the responder stream their responses.
             RpcMethod::SchemaLease => schema_lease::serve_request(&data()?.cores, from, &body).await,
             RpcMethod::RevokeSchemaLease => Some(schema_lease::serve_revocation(&data()?.cores, from)),
+            RpcMethod::ReportShortage => Some(data()?.executor.fan_out().serve_shortage_report()),
             RpcMethod::Core => data()?.executor.serve_node_request(&body).await,
             RpcMethod::Delete => return Ok(data()?.executor.serve_delete(&body, responder).await?),
-            RpcMethod::Scan => return Ok(data()?.executor.fan_out().serve_scan(&body, responder).await?),
+            RpcMethod::Scan => {
+                return Ok(data()?.executor.fan_out().serve_scan(from, &body, responder).await?);
+            }
             RpcMethod::ReadBatch => {
                 return Ok(data()?.executor.fan_out().serve_batch(&body, responder).await?);
             }

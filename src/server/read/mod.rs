@@ -35,6 +35,7 @@ mod names;
 mod node_pruning;
 mod own_writes;
 mod pages;
+mod paused_scan;
 pub(crate) mod remote;
 mod remote_reads;
 mod remote_service;

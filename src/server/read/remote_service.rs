@@ -6,31 +6,31 @@
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
 
-use tidemark_engine::data::ShardRef;
 use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_memory::{Grant, QueryAccount, Reservation, StarvationWatch, Urgency};
+use tidemark_memory::{Grant, QueryAccount, Reservation, Urgency};
 
 use super::reply_memory::reply_bytes;
 use super::{FanOut, ShardsByCore};
 use crate::cluster::{Responder, RpcError};
 use crate::cores::{ScanBatch, ScanStream};
 use crate::read::messages::{
-    ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, PART_BYTES, ReadLimits, ReadMessage, RemoteScanRequest,
-    RemoteSchemaRequest, RemoteSchemaResponse, ShardStaleness, encode_chunks, send, with_keepalive,
+    ESSENTIAL_BUDGET, PART_BYTES, ReadLimits, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
+    RemoteSchemaResponse, ShardStaleness, encode_chunks, send, with_keepalive,
 };
 
 type SendResult = Result<(), RpcError>;
 
-/// While queries starve for memory, a scan ends if its coordinator takes nothing for this long. That node
-/// does not know of them, so it is patient with a stalled client. This is shorter than a query may wait.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-
 impl FanOut {
     /// Handles a scan RPC. Fails only if the caller has disconnected.
-    pub(crate) async fn serve_scan(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
+    pub(crate) async fn serve_scan(
+        &self,
+        coordinator: NodeId,
+        body: &[u8],
+        responder: &mut dyn Responder,
+    ) -> SendResult {
         let Some(RemoteScanRequest { is_long, limits, mut request }) = decode_request(body, responder) else {
             return Ok(());
         };
@@ -63,13 +63,14 @@ impl FanOut {
         let cores = self.cores.for_statement(grant.account());
         match with_keepalive(cores.runtime(), cores.scan(vec![(core, request)], true), responder).await? {
             // A scan on one core has exactly one stream.
-            Ok(mut streams) => self.forward_scan(streams.remove(0), grant, responder).await,
+            Ok(mut streams) => self.forward_scan(coordinator, streams.remove(0), grant, responder).await,
             Err(error) => send(responder, &ReadMessage::Failed(error)).await,
         }
     }
 
     async fn forward_scan(
         &self,
+        coordinator: NodeId,
         mut stream: ScanStream,
         grant: Grant,
         responder: &mut dyn Responder,
@@ -94,7 +95,7 @@ impl FanOut {
             }
             has_sent = true;
             let mut sending = pin!(responder.send(message));
-            let Some(sent) = self.unless_stalled(sending.as_mut()).await else {
+            let Some(sent) = self.unless_stalled(coordinator, sending.as_mut()).await else {
                 drop((stream, grant));
                 sending.await?;
                 break Error::QUERY_POOL_FULL;
@@ -102,26 +103,6 @@ impl FanOut {
             sent?;
         };
         send(responder, &ReadMessage::Failed(error)).await
-    }
-
-    /// Waits for the coordinator to take a message. Returns `None` if the scan must give up its memory.
-    async fn unless_stalled<T>(&self, mut sending: impl Future<Output = T> + Unpin) -> Option<T> {
-        let (runtime, mut queries, mut paused) = (self.cores.runtime(), None, Duration::ZERO);
-        loop {
-            if let Some(sent) = runtime.timeout(KEEPALIVE_INTERVAL, &mut sending).await {
-                return Some(sent);
-            }
-            paused += KEEPALIVE_INTERVAL;
-            let queries = queries.get_or_insert_with(|| StarvationWatch::new(self.cores.query_pool()));
-            if queries.is_starved(paused.as_millis() as u64) && paused >= STALL_TIMEOUT {
-                tracing::warn!(
-                    ?paused,
-                    "ended a scan that another node stopped reading; other queries need its memory"
-                );
-                return None;
-            }
-            queries.lend_headroom();
-        }
     }
 
     /// Handles a schema RPC. Fails only if the caller has disconnected.

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -219,4 +220,38 @@ fn stalled_reader_gives_way_to_a_waiting_query() {
     assert!(client.query("db", &count_windows(250_000, "")).contains(",250000]"));
     wait_until("the disconnect is logged", || node.log().contains("other queries need its memory"));
     wait_until("the pool is empty", || metric(&client, "query_pool_bytes") == 0);
+}
+
+#[test]
+#[ignore = "takes about a minute"]
+fn starved_replica_keeps_a_scan_until_its_client_stops_reading() {
+    let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, SMALLEST, |_| {});
+    let first = start("");
+    let nodes = [start(&first.bind_address), first];
+    let sees_both = |node: &Node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 4;
+    wait_until("both nodes are up", || nodes.iter().all(sees_both));
+    let [coordinator, replica] = nodes.each_ref().map(Node::client);
+    load(&coordinator, 20, 2);
+    for part in 0..40 {
+        let line = |at: usize| format!("log,host=h{} text=\"{at:0400}\" {at}\n", at % 10);
+        let lines: String = (part * 1_000..(part + 1) * 1_000).map(line).collect();
+        wait_until("the points are stored", || coordinator.write("db=db&precision=s", &lines).status == 204);
+    }
+    let mut export = send(&coordinator, "chunked=true&chunk_size=100", "SELECT * FROM log");
+    export.peek(&mut [0]).unwrap();
+    let large = count_windows(250_000, "");
+    let has_given_way = |node: &Node| node.log().contains("other queries need its memory");
+
+    let (_starved, started) = (send(&replica, "", &large), Instant::now());
+    while metric(&replica, "queries_refused_total") == 0 {
+        // At 25 kB/s, the coordinator's writes block for most of a minute at a time.
+        export.read_exact(&mut [0; 12_500]).unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        assert!(!nodes.iter().any(has_given_way), "the export was cut off");
+        assert!(started.elapsed() < Duration::from_secs(90), "no query starves");
+    }
+
+    assert!(receive(send(&replica, "", &large)).1.contains(",250000]"));
+    wait_until("the coordinator logs the disconnect", || has_given_way(&nodes[0]));
+    assert!(!has_given_way(&nodes[1]));
 }

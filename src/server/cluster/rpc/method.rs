@@ -92,6 +92,8 @@ rpc_methods! {
     GroupLoad = 0x20a, Control;
     /// Runs many small scans or schema queries on the node's shards.
     ReadBatch = 0x20b, Query;
+    /// Reports that the caller's queries lack memory while it holds a paused scan for the node.
+    ReportShortage = 0x20c, Control;
 }
 
 impl RpcMethod {
