@@ -42,3 +42,11 @@ fn results_do_not_depend_on_where_batches_end() {
         }
     }
 }
+
+#[test]
+fn ties_in_many_fields_list_the_series_of_each_measurement_once() {
+    let line = |at: usize| format!("m{0},h=h{1} u={1},v={1},w={1} 5\n", at / 4, at % 4);
+    let source = source(&String::from_iter((0..10 * 4).map(line)), "");
+    assert!(query_json(&source, "SELECT last(*) FROM /m/").contains("values"));
+    assert_eq!(source.series_lookups.get(), 10);
+}

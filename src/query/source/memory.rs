@@ -48,6 +48,8 @@ pub(crate) struct MemorySource {
     pub shard_groups: Vec<TimeRange>,
     /// The requests of all scans so far.
     pub scans: RefCell<Vec<ScanRequest>>,
+    /// The number of schema queries for series keys so far.
+    pub series_lookups: Cell<usize>,
 }
 
 /// The number of streams per scan.
@@ -210,6 +212,7 @@ impl DataSource for MemorySource {
             SchemaQueryKind::Schema => SchemaQueryReply::Schema(schemas),
             // Returning more series than requested is allowed.
             SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
+                self.series_lookups.update(|count| count + 1);
                 let is_selected =
                     |key: &[u8]| schemas.iter().any(|it| *it.measurement == *series_key::measurement(key));
                 let keys = self.rows.get(policy).into_iter().flatten().map(|(key, _)| key);

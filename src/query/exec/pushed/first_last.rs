@@ -6,6 +6,7 @@
 //! reads each series' first row to reproduce that choice. The later measurements probably have ties too, so
 //! theirs are read with it.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
@@ -32,13 +33,15 @@ pub(super) struct FirstLastResolver<'a, D> {
     has_too_many_series: bool,
     /// The results for the current measurement.
     results: HashMap<PartialCall, Selected>,
+    /// The overlap of each measurement, once any call has looked it up. `None` until the first tie.
+    overlaps: Option<Rc<[Cell<Option<SeriesOverlap>>]>>,
     /// A step returns `None` if its measurement has too many series.
     ahead: HashMap<PartialCall, ReadAhead<'a, D, Option<Selected>>>,
 }
 
 impl<'a, D: DataSource> FirstLastResolver<'a, D> {
     pub(super) fn new() -> Self {
-        Self { has_too_many_series: false, results: HashMap::new(), ahead: HashMap::new() }
+        Self { has_too_many_series: false, results: HashMap::new(), overlaps: None, ahead: HashMap::new() }
     }
 
     pub(super) fn begin_measurement(&mut self) {
@@ -76,15 +79,16 @@ impl<'a, D: DataSource> FirstLastResolver<'a, D> {
     }
 
     async fn read(&mut self, list: &Rc<ScanList<'a, D>>, index: usize, call: PartialCall) -> Result<()> {
+        let overlaps = self.overlaps.get_or_insert_with(|| vec![Cell::new(None); list.scans.len()].into());
         let selected =
             self.ahead.entry(call).or_insert_with(|| list.read_ahead()).take(index, |at, source| {
-                let (list, has_few_series) = (list.clone(), at == index && !self.results.is_empty());
+                let (list, overlaps) = (list.clone(), overlaps.clone());
                 Box::pin(async move {
                     let (scan, budget_bytes) = (list.scans[at], list.context.limits().budget_bytes);
-                    if !has_few_series
-                        && series_overlap(&source, scan, list.plan, budget_bytes).await?
-                            == SeriesOverlap::TooManySeries
-                    {
+                    if overlaps[at].get().is_none() {
+                        overlaps[at].set(Some(series_overlap(&source, scan, list.plan, budget_bytes).await?));
+                    }
+                    if overlaps[at].get() == Some(SeriesOverlap::TooManySeries) {
                         return Ok(None);
                     }
                     read_first_last(scan, list.plan, &source, &list.context, &call).await.map(Some)
