@@ -213,6 +213,19 @@ impl TagMatcher {
         prefixes
     }
 
+    /// Returns the sorted values of a condition that is a list of equalities, or else `None`.
+    pub(crate) fn listed_values(&self) -> Option<Vec<Vec<u8>>> {
+        let mut values = match self {
+            Self::Equal { value, negated: false, .. } => vec![value.clone()],
+            Self::OneOf { values, negated: false, .. } => values.iter().cloned().collect(),
+            Self::Or(parts) => parts.iter().map(Self::listed_values).collect::<Option<Vec<_>>>()?.concat(),
+            _ => return None,
+        };
+        values.sort_unstable();
+        values.dedup();
+        Some(values)
+    }
+
     pub(crate) fn depends_only_on(&self, tag: &[u8]) -> bool {
         match self {
             Self::Constant(_) => true,

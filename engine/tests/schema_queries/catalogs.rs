@@ -173,6 +173,17 @@ fn new_series_do_not_make_queries_visit_the_old_ones() -> Result<()> {
 }
 
 #[test]
+fn equality_does_not_visit_the_longer_values_of_a_file() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    fixture.write(0, (0..12_000).map(|n| format!("m,host=h{n}")), "v")?;
+    fixture.settle()?;
+    let values = ["h10", "", "h", "h1", "h2", "h1"].into_iter().filter_map(|value| equal("host", value));
+    let any = Some(TagFilter::Or(values.collect()));
+    fixture.check_is_cheap(&request(hosts(), equal("host", "h"), 0))?;
+    (0..4).try_for_each(|limit| fixture.check_is_cheap(&request(hosts(), any.clone(), limit)))
+}
+
+#[test]
 fn listing_of_measurements_starts_at_the_prefix_and_stops_at_the_limit() -> Result<()> {
     let mut fixture = Fixture::new()?;
     fixture.write(0, (0..2_000).map(|n| format!("web{n:04}")), "v")?;

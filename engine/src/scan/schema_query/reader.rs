@@ -34,6 +34,8 @@ pub(super) struct SchemaReader<'a> {
     pub name_prefixes: Vec<Vec<u8>>,
     /// The same for the listed tag values, if each can be tested without its series.
     pub value_prefixes: Option<Vec<Vec<u8>>>,
+    /// The only values that can match, if the filter lists them. Files look them up in place of the prefixes.
+    exact_values: Option<Vec<Vec<u8>>>,
     pub budget: &'a Budget,
     /// Decides when to yield the core during work that spans measurements. Each measurement's [`Sources`] has
     /// a separate yield budget.
@@ -57,7 +59,18 @@ impl<'a> SchemaReader<'a> {
             }
             _ => None,
         };
-        Ok(Self { request, named, matcher, filter, name_prefixes, value_prefixes, budget, yield_budget })
+        let exact_values = filter.and(value_prefixes.as_ref()).and_then(|_| matcher.listed_values());
+        Ok(Self {
+            request,
+            named,
+            matcher,
+            filter,
+            name_prefixes,
+            value_prefixes,
+            exact_values,
+            budget,
+            yield_budget,
+        })
     }
 
     pub(super) async fn add_files<D: Disk>(
@@ -219,10 +232,11 @@ impl<'a> SchemaReader<'a> {
         let (key, cost) = (listing.tag_keys[at], self.matcher.cost());
         for (file, measurement) in sources.files().filter(|(_, it)| it.tag_keys().any(|other| other == key)) {
             let mut remaining = listing.limit;
-            for prefix in prefixes {
+            for prefix in self.exact_values.as_deref().unwrap_or(prefixes) {
                 let mut values = file.reader.tag_values_of(measurement, key).await?.starting_with(prefix);
                 while remaining > 0
                     && let Some(value) = values.next().await?
+                    && (self.exact_values.is_none() || value == prefix.as_slice())
                 {
                     if self.may_list(key, value) {
                         listing.add_tag_value(&measurement.name, at, value)?;
