@@ -11,14 +11,14 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
-use tidemark_query::source::batch::{BatchReply, Reads};
+use tidemark_query::source::batch::{BatchReply, Read, Reads};
 use tidemark_runtime::{LocalFuture, PlainError, Priority};
 
 use super::request::ReadBatch;
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
     FileRequest, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, ReportRequest,
-    StatementStats, TaggedStats, placement,
+    StatementStats, TaggedStats, counters, placement,
 };
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -107,6 +107,10 @@ impl Cores {
         reads: Reads,
         bytes_max: u64,
     ) -> Result<BatchReply> {
+        if core != self.this() {
+            let scans = reads.iter().filter(|read| matches!(***read, Read::Scan(_))).count();
+            counters::add(&self.counters().cross_core_scans, scans as u64);
+        }
         let (account, is_long) = (self.account(), self.runtime().is_long_query());
         let batch = ReadBatch { shards, reads, bytes_max, account, is_long };
         payload!(self.call(core, CoreRequest::ReadBatch(batch)).await?, Batch)

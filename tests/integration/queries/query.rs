@@ -324,6 +324,11 @@ fn single_series_select_scans_one_core_and_sees_new_series() {
     assert_rows("h = 'h3'", "0");
     write(3);
     assert_rows("h = 'h3'", "1");
+    // Scans also count if one request carries them all.
+    assert_eq!(client.write("db=db", "a v=1 1\nb v=1 1\nc v=1 1\n").status, 204);
+    let before = cross_core_scans();
+    client.query("db", "SELECT v FROM a, b, c");
+    assert!(cross_core_scans() - before >= 3);
 }
 
 #[test]
