@@ -63,6 +63,11 @@ impl CacheView {
         }
     }
 
+    /// Returns a view that queries can read. `block_cache` is charged for its tag catalog.
+    pub(crate) fn for_queries(self, block_cache: Rc<BlockCache>) -> Self {
+        Self { block_cache: Some(block_cache), ..self }
+    }
+
     /// Returns whether both generations are empty.
     pub fn is_empty(&self) -> bool {
         self.hot.borrow().is_empty() && self.sealed.as_ref().is_none_or(|cache| cache.borrow().is_empty())

@@ -319,7 +319,7 @@ impl<D: Disk> Shard<D> {
             shard: self.reference(),
             files: file_set.files,
             tombstones: file_set.tombstones,
-            cache: CacheView { block_cache: Some(cache.clone()), ..self.cache() },
+            cache: self.cache().for_queries(cache.clone()),
         })
     }
 

@@ -135,6 +135,7 @@ async fn chained_times(cached: &[i64], hint: LimitHint) -> Result<Vec<i64>> {
         }
     }
     shard.cache.hot().borrow_mut().insert(&mut shard.cache.index().borrow_mut(), &builder.finish(1, 1));
+    shard.cache = shard.cache.for_queries(BlockCache::new(1 << 20));
     let sources = Sources::open(&[shard], b"m", TimeRange::ALL).await?;
     let series = sources.series(None, AccessPattern::All).await?.next(&sources).await?.unwrap();
     let (mut cursor, mut times) = (Cursor::default(), Vec::new());
@@ -175,7 +176,7 @@ fn regex_filter_yields_after_every_value_and_key() {
         Sources::open(&[shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
     });
     // All series match, so the scan first tests every tag value and then every series key.
-    let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".into() };
+    let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "none$".into() };
     let count_yields = |should_yield: fn() -> bool| {
         set_preemption_check(should_yield);
         let mut series_count = 0;
