@@ -132,6 +132,10 @@ impl Budget {
         self.used.get()
     }
 
+    pub(crate) fn target(&self) -> u64 {
+        self.target
+    }
+
     /// Returns the peak usage in bytes.
     pub(crate) fn peak(&self) -> u64 {
         self.peak.get()

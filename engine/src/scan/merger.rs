@@ -42,6 +42,8 @@ pub(crate) struct SeriesMerger {
     cutoff: Option<i64>,
     /// The number of rows to buffer per series, or `None` until [`Self::rows_max`] has computed it.
     rows_max: Option<usize>,
+    /// The average size of the rows that were buffered last, of any series.
+    recent_row_bytes: usize,
     /// The most rows that the limit can need of one series.
     rows_hint: usize,
     /// Counts what the cursors of several series hold before their rows are buffered.
@@ -163,6 +165,7 @@ impl SeriesMerger {
             rows_left: if limit == 0 { u64::MAX } else { limit },
             cutoff: None,
             rows_max: None,
+            recent_row_bytes: 0,
             rows_hint,
             cursors: None,
             keys: StringColumn::default(),
@@ -360,7 +363,8 @@ impl SeriesMerger {
         series_index: u32,
         batch: &mut Batch,
     ) -> Result<Option<i64>> {
-        let rows_max = self.rows_max(context).min(self.rows_hint);
+        let rows_max =
+            self.rows_max(context).min(self.rows_hint).min(self.long_rows_max(context.budget, series_index));
         let input = &mut self.series[series_index as usize];
         let Storage::Own(long) = &mut input.storage else { return Ok(None) };
         let key = self.keys.get(series_index as usize);
@@ -372,7 +376,8 @@ impl SeriesMerger {
         let rows = batch.take_rows();
         let (bytes, time) = (rows.bytes(), directed_time(rows.times[0], context.descending));
         context.budget.resize(&mut long.reserved_bytes, bytes + long.reader.cursor.loaded_bytes())?;
-        (input.rows, input.row_bytes) = (0..rows.len(), bytes as usize / rows.len() + key.len());
+        self.recent_row_bytes = bytes as usize / rows.len();
+        (input.rows, input.row_bytes) = (0..rows.len(), self.recent_row_bytes + key.len());
         long.buffered = Some(Buffered { rows: Rc::new(rows), chunk_index: 0 });
         Ok(Some(time))
     }
@@ -387,6 +392,19 @@ impl SeriesMerger {
             // There is enough memory for whole blocks, so never truncate them.
             if rows >= CHUNK_ROWS as u64 { usize::MAX } else { rows.max(BUFFERED_ROWS_MIN) as usize }
         })
+    }
+
+    /// Returns how many rows to buffer of a series, judged by their measured size, because strings can be far
+    /// longer than [`Self::rows_max`] assumes. It applies once half of the target is taken, and divides the
+    /// other half. Only lookahead mode needs it, which cannot fall back to multiple passes.
+    fn long_rows_max(&self, budget: &Budget, series_index: u32) -> usize {
+        if !self.lookahead || budget.can_spare(0) {
+            return usize::MAX;
+        }
+        let at = series_index as usize;
+        let own_bytes = self.series[at].row_bytes - self.keys.get(at).len();
+        let row_bytes = if own_bytes > 0 { own_bytes } else { self.recent_row_bytes.max(1) };
+        (budget.target() / 2 / (self.series.len() * row_bytes) as u64).max(BUFFERED_ROWS_MIN) as usize
     }
 
     /// Releases the merge's remaining memory reservation.

@@ -169,3 +169,21 @@ fn admin_can_kill_a_query_at_the_concurrency_limit() {
     });
     assert!(query(&client, user, "SELECT v FROM m").contains("[1,1]"));
 }
+
+/// One block of each series is twice the memory that a query may use.
+#[test]
+fn long_strings_of_many_series_are_exported_in_little_memory() {
+    const ROWS: usize = 40_000;
+    let mut node = Node::start("[engine]\ncores = 1\nmemory = \"1g\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let line = |at: usize| format!("log,host=h{} text=\"{at:0500}\" {}\n", at % 80, at / 2);
+    assert_eq!(client.write("db=db", &(0..ROWS).map(line).collect::<String>()).status, 204);
+    let expected = query(&client, "", "SELECT * FROM log");
+    assert_eq!(expected.matches("],[").count(), ROWS - 1);
+    node.stop();
+    node.configuration = node.configuration.replace("1g", "64m");
+    node.restart();
+    let actual = query(&client, "", "SELECT * FROM log");
+    assert!(actual == expected, "{}", &actual[actual.len().saturating_sub(300)..]);
+}
