@@ -179,7 +179,13 @@ fn large_queries_wait_and_are_then_refused_while_others_pass() {
     wait_until("the first query waits", || metric(&client, "queries_queued") == 1);
     receive(send(&client, "async=true", &count_windows(100_000, "INTO copy")));
     let large = count_windows(100_000, "").replace("count(c)", "sum(c)");
-    let _queued: Vec<_> = (0..126).map(|_| send(&client, "", &large)).collect();
+    // In a burst, some would first wait for a small grant, and a later query could take their place.
+    let enqueue = |count| {
+        let stream = send(&client, "", &large);
+        wait_until("the query waits", || metric(&client, "queries_queued") == count);
+        stream
+    };
+    let _queued: Vec<_> = (3..=128).map(enqueue).collect();
     wait_until("the queue is full", || {
         metric(&client, "queries_queued") == 128 && metric(&client, "queries_active") == 129
     });
