@@ -390,6 +390,11 @@ impl Reservation<Pool> {
         Box::pin(self.wait(total, claim, order)).await
     }
 
+    /// Waits until `claim` bytes would fit, or until that proves hopeless. Does not grow.
+    pub async fn wait_for_room(&mut self, claim: u64) {
+        let _ = Box::pin(self.wait(self.bytes, claim, self.order(claim))).await;
+    }
+
     /// Grows beyond the allowance. After a failure, the reservation may have grown to the allowance.
     async fn overdraw(&mut self, total: u64, claim: u64) -> Result<()> {
         let (allowance, limit) = (self.account.allowance(), self.limit());

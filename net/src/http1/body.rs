@@ -1,7 +1,8 @@
 //! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
 //! A body is charged as it arrives, and waits if its [pool](tidemark_memory::Pool) is busy. It claims its
-//! length, or a quarter of the pool if that is unknown. Limits also apply to the decompressed size.
+//! length, or a quarter of the pool if that is unknown. A gzip body that seems larger lets others finish
+//! first. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -249,9 +250,14 @@ impl BodyChunks {
         let step = (3 * self.bytes).min(BODY_STEP_BYTES).max(self.bytes / 4);
         self.capacity = (self.bytes + step).min(if self.bytes <= expected { expected } else { bytes_max });
         let total = (self.capacity + self.overhead).min(limit);
-        // Large bodies that claim too little fill the pool together, and then none of them can finish.
-        let projected = self.projected_length().min(bytes_max);
-        let claim = expected.max(projected).max(self.capacity) + self.overhead + self.body.headroom;
+        let claim = expected.max(self.capacity) + self.overhead + self.body.headroom;
+        // Large bodies that claim too little fill the pool together, and then none of them can finish. A
+        // projection can be wrong, though, so it only makes a body wait for its turn.
+        let projected = self.projected_length().min(bytes_max) + self.overhead + self.body.headroom;
+        if projected > claim {
+            self.reservation.wait_for_room(projected).await;
+            connection.last_read_ms.set(connection.now_ms());
+        }
         if !self.reservation.try_grow_to(total, claim) {
             self.reservation.grow_to(total, claim).await?;
             // The client could not send in the meantime.

@@ -1,6 +1,6 @@
 //! Tests that a request stays within its allowance, and cannot take the memory that other requests need.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::support::{Client, Node, wait_until};
@@ -180,6 +180,35 @@ fn large_gzip_writes_take_turns() {
             scope.spawn(|| {
                 let reply = client.request("POST", "/write?db=db", &[("Content-Encoding", "gzip")], &body);
                 assert_eq!(reply.status, 204, "{}", reply.body);
+            });
+        }
+    });
+}
+
+#[test]
+fn gzip_writes_that_seem_larger_than_they_are_all_succeed() {
+    let (_node, client) = start("");
+    // The start compresses far better than the rest.
+    let mut text = format!("#{}\n", "x".repeat(10_000)).repeat(115);
+    text.extend((0..17_000u64).map(|at| format!("#{:x}\n", at.pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15))));
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+    let body = write!(gzip, "{text}m v=1 1").and_then(|()| gzip.finish()).unwrap();
+    let (header, rest) = body.split_at(10);
+    let begin = |_| {
+        let mut stream = TcpStream::connect(&client.address).unwrap();
+        let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}", body.len());
+        write!(stream, "POST /write?db=db HTTP/1.0\r\n{headers}\r\n\r\n").unwrap();
+        stream.write_all(header).unwrap();
+        stream
+    };
+    let streams: Vec<_> = (0..60).map(begin).collect();
+    wait_until("the bodies hold memory", || metric(&client, "body_pool_bytes") > 4 << 20);
+    std::thread::scope(|scope| {
+        for mut stream in streams {
+            scope.spawn(move || {
+                let mut response = String::new();
+                stream.write_all(rest).and_then(|()| stream.read_to_string(&mut response)).unwrap();
+                assert!(response.contains(" 204 "), "{response}");
             });
         }
     });
