@@ -60,6 +60,12 @@ impl<'a> TopSeries<'a> {
             && self.selected.last_key_value().is_none_or(|(last, _)| last[0].as_slice() < measurement)
     }
 
+    /// Returns the last selected key, if no series after it in the order of tags can enter the result.
+    pub(crate) fn last_if_full(&self) -> Option<&[u8]> {
+        let (_, key) = self.selected.last_key_value()?;
+        (*self.order == SeriesOrder::Tags && self.is_full()).then_some(key.as_slice())
+    }
+
     fn is_full(&self) -> bool {
         self.selected.len() >= self.count_max
     }

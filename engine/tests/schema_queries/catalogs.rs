@@ -196,3 +196,33 @@ fn listing_of_measurements_starts_at_the_prefix_and_stops_at_the_limit() -> Resu
     }
     Ok(())
 }
+
+#[test]
+fn listing_of_series_stops_at_the_limit() -> Result<()> {
+    let top = |series| request(TopSeries { order: SeriesOrder::Tags, rows: None }, series, 5);
+    let (mut fixture, requests) = (Fixture::new()?, [top(None), top(equal("rack", "r1"))]);
+    fixture.write(0, (0..12_000).map(|n| format!("m,host=h{n:05},rack=r{}", n % 3)), "v")?;
+    for request in &requests {
+        fixture.check(request)?;
+        fixture.check_is_cheap(request)?;
+    }
+    fixture.settle()?;
+    requests.iter().try_for_each(|request| fixture.check_is_cheap(request))
+}
+
+#[test]
+fn listing_of_series_finds_the_first_by_tags_among_later_keys() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    let hosts = ["a!", "a#", "a$", "a%", "a", "a1", "a2", r"a\ b", "b"];
+    fixture.write(0, hosts.map(|host| format!("m,host={host},rack=r")), "v")?;
+    let expected = SchemaQueryReply::Series(vec!["m,host=a,rack=r".into(), r"m,host=a\ b,rack=r".into()]);
+    for _ in ["cache", "file"] {
+        for series in [None, equal("rack", "r")] {
+            let request = request(TopSeries { order: SeriesOrder::Tags, rows: None }, series, 2);
+            let views = block_on(fixture.store.read_views(&request.shards))?;
+            assert_eq!(block_on(query_schema(views, &request, None))?, expected);
+        }
+        fixture.settle()?;
+    }
+    Ok(())
+}

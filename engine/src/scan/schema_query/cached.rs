@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 use tidemark_model::series_key;
 
-use super::listing::{Listing, NAME_NS};
+use super::listing::{Listing, NAME_NS, Step};
 use super::reader::{OPEN_NS, SchemaReader};
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
@@ -163,20 +163,30 @@ impl<'a> CacheReader<'a> {
         self.cache.with_key(series, |key| self.query.matcher.matches_key(key))
     }
 
-    /// Adds what the query lists of those `candidates` that match.
+    /// Adds what the query lists of those `candidates` that match. To list series, they must be in key order.
     async fn add_series(
         &self,
-        candidates: &[SeriesIndex],
+        mut candidates: &[SeriesIndex],
         name: &[u8],
         listing: &mut Listing<'_>,
     ) -> Result<()> {
         let is_schema = self.query.request.kind == SchemaQueryKind::Schema;
         let (mut count, mut previous) = (0, Vec::new());
-        for (at, &series) in candidates.iter().enumerate() {
-            if count == listing.series_needed() {
-                break;
+        while count < listing.series_needed()
+            && let Some((&series, rest)) = candidates.split_first()
+        {
+            self.cache.prefetch(candidates);
+            candidates = rest;
+            match self.cache.with_key(series, |key| listing.step_at(key)) {
+                Step::Visit => {}
+                Step::SkipTo(target) => {
+                    let skipped = rest.partition_point(|&at| self.cache.with_key(at, |key| *key < *target));
+                    candidates = &rest[skipped..];
+                    self.query.yield_budget.consume(OPEN_NS).await;
+                    continue;
+                }
+                Step::Stop => break,
             }
-            self.cache.prefetch(&candidates[at..]);
             if !self.is_match(series).await {
                 continue;
             }

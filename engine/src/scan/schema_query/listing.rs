@@ -17,6 +17,7 @@ use tidemark_model::{FieldType, series_key};
 
 use crate::error::Result;
 use crate::scan::budget::Budget;
+use crate::scan::page::ItemOrder;
 use crate::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use crate::scan::top_series::TopSeries;
 use crate::task::{YieldBudget, sorted};
@@ -52,6 +53,14 @@ pub(super) struct Listing<'a> {
     reserved_bytes: u64,
 }
 
+/// What to do with a key while reading a measurement's series in key order.
+pub(super) enum Step {
+    Visit,
+    /// No key from this one up to the given one, exclusive, can change the result.
+    SkipTo(Vec<u8>),
+    Stop,
+}
+
 struct Group {
     number: u32,
     item_count: usize,
@@ -84,6 +93,16 @@ impl<'a> Listing<'a> {
             SchemaQueryKind::Measurements => 1,
             SchemaQueryKind::Series => self.limit,
             _ => usize::MAX,
+        }
+    }
+
+    /// Skips the keys beyond the limit of a listing in the order of tags, which is close to key order.
+    pub(super) fn step_at(&self, key: &[u8]) -> Step {
+        match self.top.as_ref().and_then(TopSeries::last_if_full) {
+            Some(last) if ItemOrder::Tags.compare(key, last).is_gt() => {
+                ItemOrder::Tags.skip_past_end(key, last).map_or(Step::Stop, Step::SkipTo)
+            }
+            _ => Step::Visit,
         }
     }
 

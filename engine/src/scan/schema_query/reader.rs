@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_model::TimeRange;
 
 use super::file_batch::{CatalogUse, FileBatch, QueryFile};
-use super::listing::{Listing, NAME_NS};
+use super::listing::{Listing, NAME_NS, Step};
 use crate::data::TagFilter;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -213,9 +213,15 @@ impl<'a> SchemaReader<'a> {
         while remaining > 0
             && let Some(series) = stream.next(&sources).await?
         {
-            if sources.has_live_rows(&series).await? {
-                listing.add_series(&series.key)?;
-                remaining -= 1;
+            match listing.step_at(&series.key) {
+                Step::Visit => {
+                    if sources.has_live_rows(&series).await? {
+                        listing.add_series(&series.key)?;
+                        remaining -= 1;
+                    }
+                }
+                Step::SkipTo(target) => Box::pin(stream.skip_to(&sources, &target)).await?,
+                Step::Stop => break,
             }
         }
         Ok(())

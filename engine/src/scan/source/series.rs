@@ -86,6 +86,8 @@ pub(super) enum SeriesInput<D: Disk> {
 const RUN_BYTES: usize = 32 << 10;
 /// Approximate cost in nanoseconds of finding a series in one source.
 const SERIES_NS: u64 = 100;
+/// Approximate cost in nanoseconds of a seek in one source.
+const SEEK_NS: u64 = 5_000;
 
 /// Number of keys read per batch for selected positions, roughly the series of one index page.
 const KEY_BATCH_SIZE: usize = 128;
@@ -139,6 +141,23 @@ impl<D: Disk> SeriesInput<D> {
         true
     }
 
+    /// Passes over a file's series that are less than `target`, which must be above all that were read.
+    async fn seek(&mut self, file: &FileSource<D>, target: &[u8]) -> Result<()> {
+        if matches!(self, Self::End) {
+            return Ok(());
+        }
+        let (mut cursor, mut entry) = (file.reader.cursor(target), SeriesEntry::default());
+        if cursor.next_lazy(&mut entry).await?.is_none() {
+            *self = Self::End;
+        } else if let Self::Selected { positions, next, keys } = self {
+            *next += positions[*next..].partition_point(|at| *at < entry.position);
+            keys.clear();
+        } else {
+            *self = Self::Parked { position: Some(entry.position) };
+        }
+        Ok(())
+    }
+
     #[cold]
     fn resume(file: &FileSource<D>, measurement: &[u8], position: Option<u32>) -> Self {
         let Some(position) = position else {
@@ -184,6 +203,24 @@ impl<D: Disk> SeriesStream<D> {
         sources.yield_budget.consume(SERIES_NS * series.locations.len() as u64).await;
         series.locations.sort_unstable_by_key(|location| location.occurrence);
         Ok(Some(series))
+    }
+
+    /// Passes over the series whose keys are less than `target`. Files seek; caches go series by series.
+    pub(crate) async fn skip_to(&mut self, sources: &Sources<D>, target: &[u8]) -> Result<()> {
+        // Other measurements can sort between the key without tags and the rest.
+        let mut prefix = series_key::escape_measurement(&sources.measurement);
+        prefix.push(b',');
+        while let Some(series) = self.heads.series.pop_if(|head| head.key.as_slice() < target) {
+            for location in &series.locations {
+                let source = location.occurrence.source;
+                if let Source::File { file, .. } = &sources.sources[source as usize] {
+                    self.inputs[source as usize].seek(file, target.max(prefix.as_slice())).await?;
+                }
+                self.advance(sources, source).await?;
+                sources.yield_budget.consume(SEEK_NS).await;
+            }
+        }
+        Ok(())
     }
 
     /// Replaces `run` with the next series, until it exceeds `bytes_max`. Returns false at the end.
