@@ -87,8 +87,9 @@ fn hash_term(value: &[u8]) -> [u8; 2] {
 pub(super) struct CatalogState {
     measurements: RefCell<TermIndex>,
     by_facet: RefCell<HashMap<(TermId, Facet), Rc<RefCell<TermIndex>>>>,
-    /// The indexes that did not fit, identified by a hash. A collision only costs time.
-    oversized: RefCell<VecDeque<u64>>,
+    /// The indexes that did not fit, identified by a hash, and the bytes at which each was refused. A
+    /// collision only costs time.
+    oversized: RefCell<VecDeque<(u64, u64)>>,
     /// The series that queries have sorted for themselves since one last updated the order of all keys.
     sorted_separately: Cell<usize>,
     /// Counts the memory of all its indexes.
@@ -144,7 +145,7 @@ impl<'a> TagCatalog<'a> {
         let (state, count) = (&*self.state, self.series_count(measurement));
         let id = xxh3_64(facet.tag())
             ^ (u64::from(measurement) << 1 | u64::from(matches!(facet, Facet::TagHash(_))));
-        if count <= FEW_SERIES || state.oversized.borrow().contains(&id) {
+        if count <= FEW_SERIES || self.is_oversized(id) {
             return None;
         }
         let create = || {
@@ -159,12 +160,22 @@ impl<'a> TagCatalog<'a> {
             if !self.make_room(&facet) {
                 state.by_facet.borrow_mut().remove(&(measurement, facet));
                 state.oversized.borrow_mut().truncate(OVERSIZED_MAX - 1);
-                state.oversized.borrow_mut().push_front(id);
+                state.oversized.borrow_mut().push_front((id, terms.borrow().bytes()));
                 return None;
             }
             self.yield_budget.consume(0).await;
         }
         Some(terms)
+    }
+
+    /// Returns whether an index was refused, and the core's pool still has no room for the size it had then.
+    /// An index is thus refused again only at a greater size.
+    fn is_oversized(&self, id: u64) -> bool {
+        let shared = &self.block_cache.tag_catalogs;
+        let room = shared.limit().saturating_sub(shared.used());
+        let mut oversized = self.state.oversized.borrow_mut();
+        oversized.retain(|&(other, bytes)| other != id || bytes > room);
+        oversized.iter().any(|&(other, _)| other == id)
     }
 
     fn extend_measurements(&self) -> u64 {

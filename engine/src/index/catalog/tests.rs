@@ -59,3 +59,16 @@ fn memory_is_charged_limited_and_released() {
     drop(index);
     assert_eq!(cache.bytes(), 0);
 }
+
+#[test]
+fn refused_index_is_built_once_the_pool_has_room() {
+    let (index, cache, yield_budget) = (RefCell::default(), BlockCache::new(4 << 20), YieldBudget::new());
+    add_series(&index, 3_000);
+    let catalog = block_on(TagCatalog::open(&index, &cache, &yield_budget));
+    let fits = || block_on(catalog.index_by(0, Facet::TagValue("host".into()))).is_some();
+    let mut other_catalog = cache.tag_catalogs.empty();
+    other_catalog.set(cache.tag_catalogs.limit());
+    assert!(!fits());
+    drop(other_catalog);
+    assert!(fits());
+}
