@@ -226,3 +226,14 @@ fn listing_of_series_finds_the_first_by_tags_among_later_keys() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn page_of_a_cache_starts_at_its_first_measurement() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    fixture.write(0, (0..20_000).map(|n| format!("web{n:05}")), "v")?;
+    let (kind, from) = (ItemKind::Series(ItemOrder::Tags), b"web19990".to_vec());
+    let page = request(SchemaQueryKind::Page(PageRequest { kind, from, bytes_max: 500 }), None, 0);
+    fixture.count_yields(&page, u64::MAX)?;
+    assert!(fixture.count_yields(&page, 30)? < 30);
+    Ok(())
+}

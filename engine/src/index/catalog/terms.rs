@@ -150,6 +150,12 @@ impl<'a> TermCursor<'a> {
         Self { index, order: update_order(index, yield_budget).await, at: 0, prefixes, text: Vec::new() }
     }
 
+    /// Skips the terms for which `is_skipped` holds. They must precede all others.
+    pub(crate) fn skip_leading(&mut self, is_skipped: impl Fn(&[u8]) -> bool) {
+        let index = self.index.borrow();
+        self.at += self.order[self.at..].partition_point(|term| is_skipped(index.key(*term)));
+    }
+
     pub(crate) fn next(&mut self) -> Option<(TermId, &[u8])> {
         let index = self.index.borrow();
         loop {

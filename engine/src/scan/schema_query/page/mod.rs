@@ -16,6 +16,8 @@ use super::file_batch::QueryFile;
 use super::reader::{OPEN_NS, SchemaReader};
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::index::active::SeriesIndex;
+use crate::index::catalog::TermCursor;
 use crate::scan::page::{ItemKind, ItemOrder, ItemWindow, PageReply, PageRequest, tuple};
 use crate::scan::source::{ShardFiles, ShardSources, Sources};
 use crate::shard::CacheView;
@@ -75,36 +77,60 @@ impl PageReader<'_> {
 
     async fn add_cache(&mut self, cache: &CacheView) -> Result<()> {
         let query = self.query;
-        let stored = if query.named.is_none() { cache.measurements() } else { Vec::new() };
-        let mut names =
-            query.named.iter().flatten().map(|name| &**name).chain(stored.iter().map(Vec::as_slice));
         let sorted = cache.sorted_series(query.yield_budget).await;
         self.rejected = 0;
-        while let Some(name) = self.next_measurement(&mut names).await {
-            let positions = cache.measurement_series(&sorted, name);
-            match self.request.kind {
-                ItemKind::Series(_) => self.add_cached_series(cache, &positions).await?,
-                ItemKind::TagValues { .. } => self.add_cached_values(cache, &positions).await?,
+        if let Some(named) = &query.named {
+            let mut names = named.iter().copied();
+            while let Some(name) = self.next_measurement(&mut names).await {
+                self.add_cached(cache, &cache.measurement_series(&sorted, name)).await?;
+            }
+            return Ok(());
+        }
+        let catalog = cache.catalog(query.yield_budget).await;
+        let mut names =
+            TermCursor::new(catalog.measurements(), &query.name_prefixes, query.yield_budget).await;
+        if self.request.kind != ItemKind::Series(ItemOrder::Bytes) {
+            names.skip_leading(|name| self.locate_measurement(name).is_lt());
+        }
+        while let Some((_, name)) = names.next() {
+            match self.test_measurement(name).await {
+                Ordering::Less => {}
+                Ordering::Equal => self.add_cached(cache, &cache.measurement_series(&sorted, name)).await?,
+                Ordering::Greater => break,
             }
         }
         Ok(())
     }
 
+    /// Adds the items of one measurement's series, which are in key order.
+    async fn add_cached(&mut self, cache: &CacheView, positions: &[SeriesIndex]) -> Result<()> {
+        match self.request.kind {
+            ItemKind::Series(_) => self.add_cached_series(cache, positions).await,
+            ItemKind::TagValues { .. } => self.add_cached_values(cache, positions).await,
+        }
+    }
+
     /// Returns the next of the sorted `names` that can have items within the page.
     async fn next_measurement<'n>(&self, names: &mut impl Iterator<Item = &'n [u8]>) -> Option<&'n [u8]> {
         for name in names {
-            match self.locate_measurement(name) {
-                Ordering::Less => self.query.yield_budget.consume(SKIP_NS).await,
-                Ordering::Equal => {
-                    self.query.yield_budget.consume_at_least(OPEN_NS).await;
-                    if self.query.matcher.may_match_in(name) {
-                        return Some(name);
-                    }
-                }
+            match self.test_measurement(name).await {
+                Ordering::Less => {}
+                Ordering::Equal => return Some(name),
                 Ordering::Greater => break,
             }
         }
         None
+    }
+
+    /// Works like [`Self::locate_measurement`], but also returns `Less` if the filter rules the name out.
+    async fn test_measurement(&self, name: &[u8]) -> Ordering {
+        let location = self.locate_measurement(name);
+        if location.is_ne() {
+            self.query.yield_budget.consume(SKIP_NS).await;
+            return location;
+        }
+        self.query.yield_budget.consume_at_least(OPEN_NS).await;
+        if self.query.matcher.may_match_in(name) { Ordering::Equal } else { Ordering::Less }
     }
 
     /// Returns `Equal` if the measurement overlaps the page, and `Greater` if no later one does either.
