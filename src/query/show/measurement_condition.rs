@@ -14,6 +14,7 @@ use super::listing::Listing;
 use super::schema::{self, Condition, MeasurementFilter};
 use crate::error::{Result, bail};
 use crate::source::{DataSource, PolicyName};
+use crate::tag_filter::tag_filter;
 
 /// The tag key that stands for the measurement's name.
 const NAME_KEY: &[u8] = b"_name";
@@ -41,7 +42,14 @@ pub(super) async fn measurements_where(
     }
     let kind =
         ItemKind::TagValues { keys: keys.iter().map(|key| key.to_vec()).collect(), merges_keys: false };
-    let mut values = Listing::open(source, context, &scope, &Condition::default(), kind, 0).await?;
+    // If any matching value decides, the cores need to return only one for each measurement. `IN` is left
+    // out, because a listing rejects it for a field.
+    let is_selective = keys.len() == 1
+        && tree.is_disjunction()
+        && comparisons.iter().all(|it| !it.is_negated && it.key != NAME_KEY)
+        && tag_filter(condition, &|_| true).is_ok();
+    let filter = Condition { expr: is_selective.then(|| condition.clone()), time: None };
+    let mut values = Listing::open(source, context, &scope, &filter, kind, u64::from(is_selective)).await?;
     let mut matching = BTreeSet::new();
     for name in names {
         comparisons.iter_mut().for_each(|comparison| comparison.has_match = None);
@@ -132,6 +140,14 @@ impl Tree {
         };
         comparisons.push(Comparison { key: tag.name.as_bytes(), matches, is_negated, has_match: None });
         Ok(Self::Comparison(comparisons.len() - 1))
+    }
+
+    fn is_disjunction(&self) -> bool {
+        match self {
+            Self::And(_) => false,
+            Self::Or(sides) => sides.iter().all(Self::is_disjunction),
+            Self::Comparison(_) => true,
+        }
     }
 
     fn is_satisfied(&self, comparisons: &[Comparison<'_>]) -> bool {

@@ -74,6 +74,8 @@ fn show_measurements_applies_filters() {
         ("SHOW MEASUREMENTS WHERE host != 'server03'", "measurements: cpu"),
         ("SHOW MEASUREMENTS WHERE host !~ /server0[12]/", "measurements: disk"),
         ("SHOW MEASUREMENTS WHERE host = ''", ""),
+        ("SHOW MEASUREMENTS WHERE host = '' OR host =~ /3$/", "measurements: disk, gpu"),
+        ("SHOW MEASUREMENTS WHERE host =~ /.*/", "measurements: cpu, disk, gpu"),
         ("SHOW MEASUREMENTS WHERE host != ''", "measurements: cpu, disk, gpu"),
         ("SHOW MEASUREMENTS WHERE host = 'server03' AND region = 'caeast'", "measurements: disk, gpu"),
         ("SHOW MEASUREMENTS WHERE (host = 'server01') OR region = 'caeast'", "measurements: cpu, disk, gpu"),
