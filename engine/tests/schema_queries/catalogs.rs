@@ -98,6 +98,20 @@ impl Fixture {
         Ok(yields)
     }
 
+    /// Compares only tag keys with the model, because the fields for a filter depend on the storage.
+    fn check_tag_keys(&self, filter: TagFilter) -> Result<()> {
+        let tag_keys = |reply: SchemaQueryReply| {
+            let SchemaQueryReply::Schema(schemas) = reply else { panic!() };
+            let tagged = schemas.into_iter().filter(|schema| !schema.tag_keys.is_empty());
+            Vec::from_iter(tagged.map(|schema| (schema.measurement, schema.tag_keys)))
+        };
+        let request = request(Schema, Some(filter), 0);
+        let views = block_on(self.store.read_views(&request.shards))?;
+        let reply = block_on(query_schema(views, &request, None))?;
+        assert_eq!(tag_keys(reply), tag_keys(self.expected(&request)), "{request:?}");
+        Ok(())
+    }
+
     fn check_is_cheap(&self, request: &SchemaQuery) -> Result<()> {
         assert!(self.count_yields(request, 100)? < 100, "{request:?}");
         self.check(request).map(drop)
@@ -126,6 +140,7 @@ fn listings_match_the_model_across_writes_deletes_and_snapshots() -> Result<()> 
             for _ in 0..8 {
                 fixture.check(&random.request())?;
             }
+            fixture.check_tag_keys(Random(random.0).filter(&ALL_TAGS))?;
         }
     }
     Ok(())

@@ -214,6 +214,27 @@ pub async fn schema(
     }
 }
 
+/// Returns each measurement with the tag keys of those of its series that match a condition.
+pub(super) async fn tag_keys(
+    source: &impl DataSource,
+    policy: &PolicyName,
+    names: &MeasurementFilter,
+    condition: &Condition,
+    context: &ShowContext<'_>,
+) -> Result<Vec<(Vec<u8>, Vec<Vec<u8>>)>> {
+    let mut keys = Vec::new();
+    for query in queries(source, policy, names, condition, &SchemaQueryKind::Schema, 0, context).await? {
+        match merge_schema_replies(source.query_schema(policy, &query).await?, context.yield_budget).await {
+            None => {}
+            Some(SchemaQueryReply::Schema(schemas)) => {
+                keys.extend(schemas.into_iter().map(|schema| (schema.measurement, schema.tag_keys)));
+            }
+            Some(_) => return unexpected_reply(),
+        }
+    }
+    Ok(keys)
+}
+
 /// Returns each distinct series filter for `condition`, with the measurements it applies to (`None` means
 /// all). Filters can differ because a name may be a field in one measurement and a tag in another.
 async fn series_filters(

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use tidemark_engine::scan::page::{ItemKind, ItemOrder, tuple};
+use tidemark_engine::scan::page::{ItemKind, tuple};
 use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, Source, TagKeyMatch};
 use tidemark_influxql::regex::Pattern;
-use tidemark_model::{TimeRange, series_key};
+use tidemark_model::TimeRange;
 
+use super::context::ROW_NS;
 use super::listing::Listing;
 use super::rows::RowSender;
 use super::schema::{self, Condition, MeasurementFilter};
@@ -29,18 +30,9 @@ pub async fn tag_keys(
     let names = MeasurementFilter::new(&statement.sources)?;
     let mut keys: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for policy in policies {
-        if condition.expr.is_none() {
-            for schema in schema::schema(source, &policy, &names, condition.time(), context).await? {
-                keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
-            }
-        } else {
-            let (scope, kind) = ([(policy, names.clone())], ItemKind::Series(ItemOrder::Bytes));
-            let mut series = Listing::open(source, context, &scope, &condition, kind, 0).await?;
-            while let Some(key) = series.next().await? {
-                let tag_keys = keys.entry(series_key::measurement(key).into_owned()).or_default();
-                tag_keys.extend(series_key::tags(key).map(|(tag, _)| tag.into_owned()));
-            }
-            series.close().await;
+        for (measurement, tag_keys) in schema::tag_keys(source, &policy, &names, &condition, context).await? {
+            keys.entry(measurement).or_default().extend(tag_keys);
+            context.yield_budget.consume(ROW_NS).await;
         }
     }
     let matches = statement.keys.as_ref().map(key_matcher).transpose()?;
