@@ -11,7 +11,8 @@
 //! A request that waits declares a *claim*: the size that it expects to reach. It grows only while its whole
 //! claim fits. The request that grew last can therefore always finish, so half-read bodies wait for each
 //! other without deadlock, and a slow sender does not hold memory for bytes that it has not sent. If requests
-//! outgrow their claims and block each other, one of them fails.
+//! outgrow their claims and block each other, the last to arrive goes on alone, or fails if the pool cannot
+//! be overcommitted that far.
 //!
 //! Requests that hold no memory yet start in FIFO order, after those that do.
 //!
@@ -292,6 +293,16 @@ impl Pool {
         !growing.iter().any(|(_, need)| need.held > 0 && self.fits(held - need.held, need.claim))
     }
 
+    /// Returns whether a reservation may end a deadlock by growing to `total` bytes without its claim.
+    ///
+    /// The ceiling is the size that the pool has with its largest request. A pool for requests that exceed
+    /// its limit lets one more finish above that, unless it grows so slowly that the waiters would time out.
+    fn may_overrun(&self, others: u64, total: u64) -> bool {
+        let ceiling = self.limit().max(self.allowance() + self.0.slack);
+        let may_finish = self.allowance() > self.limit() && !self.0.is_stalled.get();
+        others + total <= ceiling || may_finish && others <= ceiling
+    }
+
     #[cold]
     fn wake_waiters(&self) {
         let growing = self.0.growing.borrow();
@@ -390,11 +401,6 @@ impl Reservation<Pool> {
         Box::pin(self.wait(total, claim, order)).await
     }
 
-    /// Waits until `claim` bytes would fit, or until that proves hopeless. Does not grow.
-    pub async fn wait_for_room(&mut self, claim: u64) {
-        let _ = Box::pin(self.wait(self.bytes, claim, self.order(claim))).await;
-    }
-
     /// Grows beyond the allowance. After a failure, the reservation may have grown to the allowance.
     async fn overdraw(&mut self, total: u64, claim: u64) -> Result<()> {
         let (allowance, limit) = (self.account.allowance(), self.limit());
@@ -455,8 +461,7 @@ impl Reservation<Pool> {
             }
             queue.borrow_mut().register(ticket, cx.waker());
             if held > 0 && pool.is_deadlocked() {
-                // Go on without the claim, up to the size that the pool has with its largest request.
-                return Poll::Ready(self.others() + total <= pool.limit().max(limit + pool.0.slack));
+                return Poll::Ready(pool.may_overrun(self.others(), total));
             }
             Poll::Pending
         });
@@ -468,6 +473,7 @@ impl Reservation<Pool> {
             return Err(pool.refusal(total));
         }
         pool.0.served.set(pool.0.served.get() + 1);
+        pool.0.is_stalled.set(false);
         self.set(total);
         Ok(())
     }
@@ -547,6 +553,22 @@ mod tests {
         assert!(matches!(block_on(second.grow_to(60, 60)), Err(Error::Full { .. })));
         drop(second);
         assert!(block_on(growing).is_ok());
+    }
+
+    #[test]
+    fn deadlocked_writes_finish_in_turn_unless_the_first_is_slow() {
+        for is_slow in [false, true] {
+            let timer: Timer = Rc::new(|| Box::pin(std::future::pending()));
+            let pool = Pool::for_requests("pool", 120, 160, Overdraft::default(), timer);
+            let (mut first, mut second) = (pool.charge(60), pool.charge(60));
+            let mut waiting = Box::pin(second.grow_to(160, 160));
+            assert!(block_on(poll_once(&mut waiting)).is_none());
+            pool.0.is_stalled.set(is_slow);
+            assert_eq!(block_on(first.grow_to(160, 160)).is_err(), is_slow);
+            assert!(block_on(poll_once(&mut waiting)).is_none());
+            drop(first);
+            assert!(block_on(waiting).is_ok());
+        }
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
 //! A body is charged as it arrives, and waits if its [pool](tidemark_memory::Pool) is busy. It claims its
-//! length, or a quarter of the pool if that is unknown. A gzip body that seems larger lets others finish
-//! first. Limits also apply to the decompressed size.
+//! length, or a quarter of the pool if that is unknown. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -179,9 +178,6 @@ pub struct BodyChunks {
     reservation: Reservation,
     /// The size after decompression, if it is known in advance.
     length: Option<u64>,
-    /// The declared size before decompression, or 0, and how much of that the decompressor has consumed.
-    compressed_length: u64,
-    consumed: u64,
     /// The bytes read so far, the bytes reserved for them, and their limit.
     bytes: u64,
     capacity: u64,
@@ -198,18 +194,7 @@ impl BodyChunks {
             Encoding::Identity => (declared, 0),
             Encoding::Gzip => (None, INFLATE_STATE_BYTES),
         };
-        let compressed_length = declared.unwrap_or(0);
-        Ok(Self {
-            body,
-            reservation,
-            length,
-            compressed_length,
-            consumed: 0,
-            bytes: 0,
-            capacity: 0,
-            bytes_max,
-            overhead,
-        })
+        Ok(Self { body, reservation, length, bytes: 0, capacity: 0, bytes_max, overhead })
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
@@ -222,11 +207,6 @@ impl BodyChunks {
     /// Returns the number of bytes read so far.
     pub fn bytes(&self) -> u64 {
         self.bytes
-    }
-
-    /// Estimates the size after decompression from the ratio so far. Returns 0 if that is not possible.
-    fn projected_length(&self) -> u64 {
-        self.bytes.saturating_mul(self.compressed_length).checked_div(self.consumed).unwrap_or(0)
     }
 
     /// Accounts for `count` more bytes, waiting for memory if necessary.
@@ -251,13 +231,6 @@ impl BodyChunks {
         self.capacity = (self.bytes + step).min(if self.bytes <= expected { expected } else { bytes_max });
         let total = (self.capacity + self.overhead).min(limit);
         let claim = expected.max(self.capacity) + self.overhead + self.body.headroom;
-        // Large bodies that claim too little fill the pool together, and then none of them can finish. A
-        // projection can be wrong, though, so it only makes a body wait for its turn.
-        let projected = self.projected_length().min(bytes_max) + self.overhead + self.body.headroom;
-        if projected > claim {
-            self.reservation.wait_for_room(projected).await;
-            connection.last_read_ms.set(connection.now_ms());
-        }
         if !self.reservation.try_grow_to(total, claim) {
             self.reservation.grow_to(total, claim).await?;
             // The client could not send in the meantime.
@@ -289,8 +262,6 @@ impl BodyChunks {
                 }
                 data.advance(consumed);
                 self.append(decoder.get_ref(), buffer).await?;
-                // The output of this input appears only in the next call.
-                self.consumed += consumed as u64;
                 // Even an empty gzip member resets the decoder.
                 work += (consumed + decoder.get_ref().len()).max(INFLATE_STEP_BYTES / 64);
                 decoder.get_mut().clear();

@@ -213,3 +213,48 @@ fn gzip_writes_that_seem_larger_than_they_are_all_succeed() {
         }
     });
 }
+
+#[test]
+fn gzip_write_that_seems_large_passes_a_slow_upload() {
+    let (_node, client) = start("");
+    let mut slow = begin_upload(&client, "/write?db=db", 4 << 20, 0);
+    let lines = "#23456789012345\n".repeat(1 << 17);
+    slow.write_all(lines.as_bytes()).unwrap();
+    wait_until("the upload is charged", || metric(&client, "body_pool_bytes") >= 2 << 20);
+    let mut text = format!("#{}\n", "x".repeat(10_000)).repeat(115);
+    text.extend((0..60_000u64).map(|at| format!("#{:x}\n", at.pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15))));
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let body = write!(gzip, "{text}m v=1 1").and_then(|()| gzip.finish()).unwrap();
+    assert_eq!(client.request("POST", "/write?db=db", &[("Content-Encoding", "gzip")], &body).status, 204);
+    // The upload would have been disconnected if the write had waited for it.
+    let mut status = [0; 12];
+    slow.write_all(lines.as_bytes()).unwrap();
+    slow.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 204");
+}
+
+#[test]
+fn large_chunked_writes_take_turns() {
+    let (_node, client) = start("");
+    let text = format!("#{}\n", "x".repeat(9_998)).repeat(100);
+    let chunk = format!("{:x}\r\n{text}\r\n", text.len());
+    let begin = |_| {
+        let mut stream = TcpStream::connect(&client.address).unwrap();
+        let head = "POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
+        stream.write_all((head.to_owned() + &chunk.repeat(4)).as_bytes()).unwrap();
+        stream
+    };
+    let streams = [0, 1].map(begin);
+    wait_until("both bodies hold memory", || metric(&client, "body_pool_bytes") >= 8_000_000);
+    let rest = chunk.repeat(10) + "7\r\nm v=1 1\r\n0\r\n\r\n";
+    std::thread::scope(|scope| {
+        for mut stream in streams {
+            let rest = rest.as_bytes();
+            scope.spawn(move || {
+                let mut status = [0; 12];
+                stream.write_all(rest).and_then(|()| stream.read_exact(&mut status)).unwrap();
+                assert_eq!(&status, b"HTTP/1.1 204");
+            });
+        }
+    });
+}

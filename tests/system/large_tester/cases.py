@@ -48,8 +48,12 @@ def query(statement: str, client: Client, accept: str = JSON) -> str:
 
 def write(client: Client, lines: list[str], encoding: str = "identity") -> None:
     body = "\n".join(lines).encode()
-    body = gzip.compress(body, 1) if encoding == "gzip" else body
-    status, reply = client.exchange("POST", "/write?db=db&precision=s", body, {"Content-Encoding": encoding})
+    headers: dict[str, str] = {}
+    if "gzip" in encoding:
+        body, headers["Content-Encoding"] = gzip.compress(body, 1), "gzip"
+    if "chunked" in encoding:
+        body, headers["Transfer-Encoding"] = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body), "chunked"
+    status, reply = client.exchange("POST", "/write?db=db&precision=s", body, headers)
     if status != 204:
         raise Refused(f"{status} {reply[:300]!r}")
 
@@ -117,5 +121,8 @@ CASES: dict[str, Case] = {
     "write-gzip": partial(large_write, "zipped", "gzip"),
     "write-4-clients": partial(
         together, [partial(large_write, f"client{at}", ("identity", "gzip")[at % 2]) for at in range(4)]
+    ),
+    "write-chunked": partial(
+        together, [partial(large_write, "streamed", "chunked"), partial(large_write, "both", "gzip, chunked")]
     ),
 }
