@@ -133,9 +133,11 @@ impl Ledger {
         }
     }
 
-    /// Treats the running large queries as paused, until their queue is empty.
+    /// Treats the running large queries as paused, until their queue is empty. Later calls lend no more,
+    /// because the queries that were admitted on the loan need room to grow.
     pub(super) fn lend_headroom(&mut self) {
-        self.paused_bytes = self.held[Class::Large as usize];
+        let held = self.held[Class::Large as usize];
+        self.paused_bytes = if self.paused_bytes == 0 { held } else { self.paused_bytes.min(held) };
         self.admit_waiters();
     }
 

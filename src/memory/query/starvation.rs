@@ -125,6 +125,18 @@ mod tests {
     }
 
     #[test]
+    fn headroom_is_lent_only_once() {
+        let pool = QueryPool::new(8, 4 * MIB);
+        let mut queries = [0; 7].map(|arrived_ns| Box::pin(pool.admit(MIB, arrived_ns)));
+        let _running: Vec<_> = queries.iter_mut().map(|query| block_on(poll_once(query))).collect();
+        assert_eq!(pool.held(), 20 * MIB);
+        for _ in 0..2 {
+            pool.ledger().lend_headroom();
+            assert_eq!(pool.held(), 24 * MIB);
+        }
+    }
+
+    #[test]
     fn refusal_counts_only_if_the_query_cannot_start_over() {
         let (pool, mut watch, _running) = full_pool();
         let [restartable, committed] = [(); 2].map(|()| pool.try_admit().expect("no initial grant"));
