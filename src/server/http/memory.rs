@@ -53,6 +53,10 @@ impl RequestPools {
 
 /// Returns the claim of a query that holds `total` bytes. Large queries leave room for small ones.
 pub(super) fn query_claim(memory: &Reservation, total: u64) -> u64 {
+    // A query can wait for the overdraft only once, so it then claims all that it may need.
+    if total > memory.account().allowance() {
+        return total.max(memory.limit());
+    }
     if total <= SMALL_CLAIM_BYTES { total } else { total + memory.account().limit() / 8 }
 }
 
@@ -67,4 +71,26 @@ pub(super) async fn grow_query(memory: &mut Reservation, total: u64) -> Result<(
 pub(super) fn query_too_large(limit: u64) -> ApiError {
     let text = format!("query is too large: it needs more than {limit} bytes of memory");
     ApiError::new(413, text + "; split it or raise [engine] memory")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
+
+    #[test]
+    fn query_that_has_overdrawn_can_grow_again() {
+        const MIB: u64 = 1 << 20;
+        let timer: Timer = Rc::new(|| Box::pin(std::future::pending()));
+        let overdraft = Overdraft::new(6 * MIB);
+        let pool = |()| Pool::for_requests("pool", 8 * MIB, 6 * MIB, overdraft.clone(), Rc::clone(&timer));
+        let [mut first, mut second] = [(); 2].map(pool).map(|pool| pool.empty());
+        assert!(block_on(grow_query(&mut first, 8 * MIB)).is_ok());
+        let mut waiting = Box::pin(grow_query(&mut second, 8 * MIB));
+        assert!(block_on(poll_once(&mut waiting)).is_none());
+        assert!(block_on(grow_query(&mut first, 12 * MIB)).is_ok());
+        drop(first);
+        assert!(block_on(waiting).is_ok());
+    }
 }
