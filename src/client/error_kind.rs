@@ -235,6 +235,7 @@ mod tests {
             (500, "journal record exceeded: 9 requested, 8 allowed", TooLarge),
             (503, "request buffer pool is full: need 9 bytes, limit 8 bytes", TooLarge),
             (503, "request buffer pool is full: need 8 bytes, limit 8 bytes", Other),
+            (503, "request buffer pool is full: need 8 bytes, limit 8 bytes; retry", Other),
             (503, "no room for 9 bytes of a request body; the pool has 8", TooLarge),
             (413, "<h1>413 Request Entity Too Large</h1>", BodyRefused),
             (200, "max-concurrent-queries limit exceeded(2, 2)", Busy),

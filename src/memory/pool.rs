@@ -277,7 +277,8 @@ impl Pool {
         let (pool, limit) = (self.0.name, self.request_limit());
         match requested > limit {
             true => Error::TooLarge { pool, requested, limit },
-            false => Error::Full { pool, requested, limit },
+            false if requested > self.allowance() => Error::Full { pool, requested, limit },
+            false => Error::Full { pool, requested, limit: self.allowance() },
         }
     }
 
