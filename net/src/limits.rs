@@ -70,7 +70,7 @@ pub(crate) const ACCEPT_BACKLOG: i32 = 1024;
 /// connections are balanced across cores, and free their buffers.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// While other connections lack memory, a client must send or receive [`PROGRESS_BYTES_MIN`] in this time.
+/// While other connections lack memory, a client must send [`PROGRESS_BYTES_MIN`] in this time.
 /// It allows for several TCP retransmissions.
 pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const PROGRESS_BYTES_MIN: u64 = 2 << 10;

@@ -227,7 +227,11 @@ impl Connection {
             self.progress_ms.set(now_ms);
             self.progress_bytes.set(0);
         }
-        let timeout = self.download.extend(limits::PROGRESS_TIMEOUT);
+        // A reader's progress shows only when its window reopens, which takes longer than a sender may pause.
+        let timeout = self.download.extend(match self.download.is_blocked() {
+            true => limits::CONTENDED_WRITE_STALL_TIMEOUT,
+            false => limits::PROGRESS_TIMEOUT,
+        });
         now_ms.saturating_sub(self.progress_ms.get()) > timeout.as_millis() as u64
             && self.memory.is_contended()
     }
