@@ -47,6 +47,8 @@ pub(super) struct Connection {
     pub head_since_ms: Cell<Option<u64>>,
     /// Those bytes are more than the blank lines that some clients send after a body.
     pub has_head_text: Cell<bool>,
+    /// When shutdown began to wait for the rest of input that cannot be decoded yet, such as a TLS record.
+    pub partial_since_ms: Cell<Option<u64>>,
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
     pub upload: Upload,
@@ -259,7 +261,7 @@ impl Connection {
             return None;
         }
         let written_ms = self.last_write_ms.get();
-        if let Some(since_ms) = self.head_since_ms.get() {
+        if let Some(since_ms) = self.head_since_ms.get().or(self.partial_since_ms.get()) {
             return has_elapsed(since_ms.max(written_ms), limits::HEAD_TIMEOUT)
                 .then_some("reading the request headers");
         }
@@ -321,6 +323,7 @@ impl TableEntry {
             requests_active: Cell::new(0),
             head_since_ms: Cell::new(None),
             has_head_text: Cell::new(false),
+            partial_since_ms: Cell::new(None),
             is_reading_body: Cell::new(false),
             upload: Upload::default(),
             unread_body: Cell::default(),

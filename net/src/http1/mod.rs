@@ -310,6 +310,12 @@ where
         if let Poll::Ready(result) = Pin::new(&mut serving).poll(&mut hyper_waker.context(cx.waker())) {
             return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
         }
+        if connection.state.get() == ConnectionState::ShuttingDown
+            && connection.awaits_request()
+            && io.borrow().stream().has_partial_input()
+        {
+            connection.partial_since_ms.update(|since_ms| since_ms.or(Some(connection.now_ms())));
+        }
         // Between requests, hyper would close without reading. So it must first have looked for input.
         if connection.state.get() == ConnectionState::ShuttingDown
             && !is_shutting_down

@@ -542,7 +542,7 @@ fn gzip_response_round_trips() {
     });
 }
 
-/// A socket whose send buffer never drains far enough for another write.
+/// A socket whose send buffer never drains far enough for another write. Its input ends in a partial record.
 struct Congested {
     request: &'static [u8],
     queued_bytes: Rc<Cell<usize>>,
@@ -551,6 +551,10 @@ struct Congested {
 impl Stream for Congested {
     fn peer(&self) -> Peer {
         Peer::Unix
+    }
+
+    fn has_partial_input(&self) -> bool {
+        self.request.is_empty()
     }
 
     fn queued_bytes(&self) -> Option<usize> {
@@ -622,4 +626,21 @@ fn client_that_stops_reading_is_disconnected_sooner_if_queries_starve() {
     assert_eq!(second_of_disconnect(true, |_| false), Some(12));
     assert_eq!(second_of_disconnect(true, |second| second <= 200), Some(212));
     assert_eq!(second_of_disconnect(true, |second| [10, 30].contains(&second)), Some(57));
+}
+
+#[test]
+fn partial_record_times_out_at_shutdown() {
+    let now_ms = Rc::new(Cell::new(0));
+    let clock = Rc::clone(&now_ms);
+    let connections = Connections::new(Budget::unlimited(), move || clock.get());
+    let socket = Congested { request: b"", queued_bytes: Rc::default() };
+    let mut serving =
+        Box::pin(connections.serve(socket, |_, request| echo(Pool::new("pool", 1), 1, request)));
+    connections.begin_shutdown();
+    let has_ended = |&second: &u64| {
+        now_ms.set(second * 1_000);
+        connections.tick();
+        block_on(poll_once(&mut serving)).is_some()
+    };
+    assert_eq!((0..20).find(has_ended), Some(limits::HEAD_TIMEOUT.as_secs() + 1));
 }
