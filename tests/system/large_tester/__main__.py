@@ -1,8 +1,8 @@
 """Sends large, ordinary requests to influxd and then to Tidemark, in the same memory.
 
-Tidemark must return whatever influxd returns, without a retry. It may refuse anything else with 503, or with
-an error that names the setting. It must stay alive, and accept small writes meanwhile. TMPDIR must be on a
-disk, because the files of a tmpfs count as memory.
+Tidemark must return whatever influxd returns, without a retry. It may refuse anything else with an error that
+names the setting or asks for a retry. It must stay alive, and accept small writes meanwhile. TMPDIR must be
+on a disk, because the files of a tmpfs count as memory.
 """
 
 import argparse
@@ -68,7 +68,8 @@ def check_case(client: Client, name: str, expected: str | None) -> bool:
             passed = expected in (None, result)
         except (Refused, NoResponse) as error:
             result = str(error)
-            passed = expected is None and (result.startswith("503") or "[engine] memory" in result)
+            is_temporary = result.startswith("503") and "retry later" in result
+            passed = expected is None and (is_temporary or "[engine] memory" in result)
         finally:
             done.set()
     if failure := small_writes.exception():
