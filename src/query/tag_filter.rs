@@ -1,6 +1,9 @@
 //! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
-use tidemark_engine::data::TagFilter;
+use std::cell::OnceCell;
+use std::hash::{Hash, Hasher};
+
+use tidemark_engine::data::{SharedPattern, TagFilter};
 use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, Regex};
 
 use super::compile::walk::{find_map, references};
@@ -69,19 +72,55 @@ pub(crate) fn value_filter(value: impl Into<Vec<u8>>, name: Vec<u8>, negated: bo
 
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
 pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
-    let Some(literals) = regex.literals() else {
-        let pattern = regex.translated().into();
-        return match negated {
-            false => TagFilter::Matches { name, pattern },
-            true => TagFilter::NotMatches { name, pattern },
+    BoundRegex::new(regex).filter(name, negated)
+}
+
+/// A regex of a statement. The scans of all measurements share its text and its compiled form.
+#[derive(Debug)]
+pub(crate) struct BoundRegex {
+    pub regex: Regex,
+    pattern: OnceCell<SharedPattern>,
+}
+
+impl BoundRegex {
+    pub(crate) fn new(regex: &Regex) -> Self {
+        Self { regex: regex.clone(), pattern: OnceCell::new() }
+    }
+
+    pub(crate) fn pattern(&self) -> SharedPattern {
+        self.pattern.get_or_init(|| SharedPattern::from(self.regex.translated())).clone()
+    }
+
+    /// See [`regex_filter`].
+    pub(crate) fn filter(&self, name: Vec<u8>, negated: bool) -> TagFilter {
+        let Some(literals) = self.regex.literals() else {
+            let pattern = self.pattern();
+            return match negated {
+                false => TagFilter::Matches { name, pattern },
+                true => TagFilter::NotMatches { name, pattern },
+            };
         };
-    };
-    let mut parts =
-        Vec::from_iter(literals.into_iter().map(|text| value_filter(text, name.clone(), negated)));
-    match parts.len() {
-        1 => parts.remove(0),
-        _ if negated => TagFilter::And(parts),
-        _ => TagFilter::Or(parts),
+        let mut parts =
+            Vec::from_iter(literals.into_iter().map(|text| value_filter(text, name.clone(), negated)));
+        match parts.len() {
+            1 => parts.remove(0),
+            _ if negated => TagFilter::And(parts),
+            _ => TagFilter::Or(parts),
+        }
+    }
+}
+
+impl PartialEq for BoundRegex {
+    fn eq(&self, other: &Self) -> bool {
+        self.regex == other.regex
+    }
+}
+
+impl Eq for BoundRegex {}
+
+impl Hash for BoundRegex {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.regex.hash(state);
     }
 }
 

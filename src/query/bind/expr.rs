@@ -16,6 +16,7 @@ use crate::compile::nested::period_of;
 use crate::compile::walk::has_aggregate;
 use crate::error::{QueryError, Result, bail};
 use crate::functions::table::{Class, Function};
+use crate::tag_filter::BoundRegex;
 use crate::window::time_range;
 
 /// Bounds the size of the condition that [`only_with_fields`] adds.
@@ -74,7 +75,7 @@ impl Scope<'_> {
             Expr::Unsigned(value) => leaf(Node::Unsigned(*value), Type::Unsigned),
             Expr::String(text) => leaf(Node::String(text.clone()), Type::String),
             Expr::Boolean(value) => leaf(Node::Boolean(*value), Type::Boolean),
-            Expr::Regex(regex) => leaf(Node::Regex(regex.clone()), Type::Unknown),
+            Expr::Regex(regex) => leaf(Node::Regex(BoundRegex::new(regex).into()), Type::Unknown),
             // In InfluxDB's select list, these take the type of the other operand.
             Expr::Duration(value) | Expr::Time(value) => leaf(
                 Node::Integer(*value),

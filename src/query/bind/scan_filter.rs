@@ -9,7 +9,7 @@ use super::tree::{LocalPart, Node, Typed};
 use crate::compile::constants::scan_op;
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
-use crate::tag_filter::{regex_filter, value_filter};
+use crate::tag_filter::value_filter;
 
 pub(crate) fn binary(op: ScanOp, left: ScanExpr, right: ScanExpr) -> ScanExpr {
     ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) }
@@ -31,7 +31,7 @@ pub(crate) fn scan_expr(expr: &Typed, leaf: &mut dyn FnMut(&Typed) -> Option<Sca
             (Some(op), _) => binary(op, scan_expr(left, leaf)?, scan_expr(right, leaf)?),
             (None, Node::Regex(regex)) => ScanExpr::Matches {
                 left: Box::new(scan_expr(left, leaf)?),
-                pattern: regex.translated().into(),
+                pattern: regex.pattern(),
                 negated: *op == BinaryOp::NotMatches,
             },
             (None, _) => bail!("unsupported expression: {} needs a regex", op.symbol()),
@@ -49,7 +49,7 @@ pub(crate) fn scan_expr(expr: &Typed, leaf: &mut dyn FnMut(&Typed) -> Option<Sca
         (Node::Unsigned(value), _) => ScanExpr::Literal(Value::Unsigned(*value)),
         (Node::Boolean(value), _) => ScanExpr::Literal(Value::Boolean(*value)),
         (Node::String(value), _) => text(value),
-        (Node::Regex(regex), _) => bail!("unsupported expression: {}", Expr::Regex(regex.clone())),
+        (Node::Regex(regex), _) => bail!("unsupported expression: {}", Expr::Regex(regex.regex.clone())),
         (Node::Column(_) | Node::GroupTag(_) | Node::Period(_) | Node::Binary(_), _) => {
             ScanExpr::column(None)
         }
@@ -112,8 +112,8 @@ fn tag_filter(condition: &Typed, source: usize) -> Option<TagFilter> {
             Some(match (op, &value.node) {
                 (BinaryOp::Equal, Node::String(value)) => value_filter(value.as_str(), name, false),
                 (BinaryOp::NotEqual, Node::String(value)) => value_filter(value.as_str(), name, true),
-                (BinaryOp::Matches, Node::Regex(regex)) => regex_filter(regex, name, false),
-                (BinaryOp::NotMatches, Node::Regex(regex)) => regex_filter(regex, name, true),
+                (BinaryOp::Matches, Node::Regex(regex)) => regex.filter(name, false),
+                (BinaryOp::NotMatches, Node::Regex(regex)) => regex.filter(name, true),
                 _ => return None,
             })
         }

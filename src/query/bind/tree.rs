@@ -6,12 +6,13 @@ use std::rc::Rc;
 
 use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::scan::request::MeasurementSchema;
-use tidemark_influxql::ast::{BinaryOp, Fill, Regex};
+use tidemark_influxql::ast::{BinaryOp, Fill};
 
 use super::types::{Type, Types};
 use crate::error::QueryError;
 use crate::functions::table::{Class, Function};
 use crate::source::PolicyName;
+use crate::tag_filter::BoundRegex;
 use crate::window::{Interval, Windows};
 
 #[derive(Debug, Clone)]
@@ -186,7 +187,7 @@ pub(crate) enum Node {
     Unsigned(u64),
     String(String),
     Boolean(bool),
-    Regex(Regex),
+    Regex(Rc<BoundRegex>),
     Binary(BinaryOp),
     /// The arguments of `CASE` are pairs of a condition and a value, then the optional `ELSE` value.
     Call(Function),

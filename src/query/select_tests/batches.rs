@@ -1,6 +1,15 @@
 //! Tests that reading many measurements in batches does not change a result.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tidemark_engine::data::TagFilter;
+use tidemark_engine::data::binary::{decode_exact, encode};
+use tidemark_engine::scan::request::Expr;
+
 use super::{query_json, source};
+use crate::source::batch::{Read, Reads};
+use crate::source::patterns::share_patterns;
 
 /// Returns measurements that differ in their tags, fields and times. Most have ties.
 fn lines(first_value: usize) -> String {
@@ -49,4 +58,28 @@ fn ties_in_many_fields_list_the_series_of_each_measurement_once() {
     let source = source(&String::from_iter((0..10 * 4).map(line)), "");
     assert!(query_json(&source, "SELECT last(*) FROM /m/").contains("values"));
     assert_eq!(source.series_lookups.get(), 10);
+}
+
+/// Returns the number of copies of the patterns in scans that each have one on a tag and one on a field.
+fn pattern_copies(reads: &Reads) -> usize {
+    let addresses = reads.iter().flat_map(|read| {
+        let Read::Scan(scan) = &**read else { panic!("{read:?}") };
+        let Some(TagFilter::Matches { pattern: on_tag, .. }) = &scan.series else { panic!("{scan:?}") };
+        let Some(Expr::Matches { pattern: on_field, .. }) = &scan.rows else { panic!("{scan:?}") };
+        [on_tag.as_ptr(), on_field.as_ptr()]
+    });
+    BTreeSet::from_iter(addresses).len()
+}
+
+#[test]
+fn measurements_share_each_regex_on_the_coordinator_and_on_replicas() {
+    let source = source(&String::from_iter((0..50).map(|at| format!("m{at},h=web1 s=\"xy\" 5\n"))), "");
+    let query = "SELECT s FROM /m/ WHERE h =~ /web.*[0-9]/ AND s =~ /x./ GROUP BY h";
+    assert!(query_json(&source, query).contains("values"));
+    let sent: Reads = Arc::new(source.scans.take().into_iter().map(|it| Arc::new(Read::Scan(it))).collect());
+    assert!(sent.len() >= 50);
+    assert_eq!(pattern_copies(&sent), 2);
+    let mut received: Reads = decode_exact(&encode(&sent)).expect("failed to decode the reads");
+    share_patterns(&mut received);
+    assert_eq!(pattern_copies(&received), 2);
 }

@@ -17,6 +17,7 @@ pub mod batch;
 #[cfg(test)]
 pub(crate) mod memory;
 pub mod merge_schema;
+pub mod patterns;
 
 /// The names of a database and one of its retention policies, both known to exist.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,6 +11,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_memory::Urgency;
 use tidemark_query::source::batch::{BatchReply, Read, Reads};
+use tidemark_query::source::patterns::share_patterns;
 
 use super::batch_messages::{RemoteBatchRequest, receive_replies, send_replies};
 use super::messages::{ReadMessage, send, with_keepalive};
@@ -97,7 +98,8 @@ impl FanOut {
         if let Err(error) = charge.cover(Read::BYTES_PER_ENCODED_BYTE * body.len() as u64) {
             return send(responder, &ReadMessage::Failed(Error::from(error))).await;
         }
-        let Some(request) = decode_request::<RemoteBatchRequest>(body, responder) else { return Ok(()) };
+        let Some(mut request) = decode_request::<RemoteBatchRequest>(body, responder) else { return Ok(()) };
+        share_patterns(&mut request.reads);
         let Some((_running, stale)) = self.begin_read(&request.shards, &request.limits, responder).await?
         else {
             return Ok(());

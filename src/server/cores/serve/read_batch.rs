@@ -1,9 +1,8 @@
 //! Runs a [read batch](tidemark_query::source::batch) on one core. Only one of its scans is open at a time.
 
-use tidemark_engine::data::{ShardRef, TagFilter};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::scan::may_have_rows;
-use tidemark_engine::scan::request::{Derivation, Expr, ScanRequest, SchemaQuery, SchemaQueryKind};
+use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind};
 use tidemark_engine::task::YieldBudget;
 use tidemark_engine::{Error, Result};
 use tidemark_memory::{QueryAccount, Reservation};
@@ -17,15 +16,13 @@ use crate::cores::request::ReadBatch;
 const READ_NS: u64 = 5_000;
 /// A batch begins no more reads after this time, because the client gets no rows while it runs.
 const DURATION_NS_MAX: u64 = 1_000_000_000;
-/// The most variants of a condition that are shared. They differ in which of its names are tags.
-const VARIANTS_MAX: usize = 16;
 
 impl<D: Disk> Server<D> {
     /// Returns the results of the reads before the first that exceeds a limit. The coordinator sends that one
     /// again on its own, and then gets its error if it has one.
     pub(super) async fn read_batch(&self, batch: ReadBatch) -> Result<BatchReply> {
         let mut room = Room { charge: Reservation::new(&batch.account), bytes_max: batch.bytes_max };
-        let (mut results, mut conditions) = (Vec::new(), Conditions::default());
+        let mut results = Vec::new();
         let (yield_budget, deadline_ns) = (YieldBudget::new(), self.now_ns() + DURATION_NS_MAX);
         let mut views_charge = room.charge.sibling();
         views_charge.cover(SHARD_READ_BYTES * batch.shards.len() as u64)?;
@@ -38,10 +35,15 @@ impl<D: Disk> Server<D> {
                 {
                     room.admit(ReadResult::Scan { chunks: Vec::new(), peak_bytes: 0 })
                 }
-                Read::Scan(scan) => self.scan_within(conditions.scan(scan, &batch.shards), &mut room).await,
+                Read::Scan(scan) => {
+                    let request = ScanRequest { shards: batch.shards.to_vec(), ..scan.clone() };
+                    self.scan_within(request, &mut room).await
+                }
                 Read::Lookup(query) => {
-                    let reply =
-                        self.query_schema(conditions.lookup(query, &batch.shards), room.charge.sibling());
+                    // As for a single schema query, only a cost depends on the time range within the shards.
+                    let time = if query.kind == SchemaQueryKind::Cost { query.time } else { TimeRange::ALL };
+                    let request = SchemaQuery { shards: batch.shards.to_vec(), time, ..query.clone() };
+                    let reply = self.query_schema(request, room.charge.sibling());
                     reply.await.and_then(|reply| room.admit(ReadResult::Lookup(reply)))
                 }
             };
@@ -88,47 +90,4 @@ impl Room {
             _ => Ok(self.charge.grow(bytes)?),
         }
     }
-}
-
-/// The distinct conditions of a batch. Clones of a condition share its compiled regular expressions, whereas
-/// equal conditions that were decoded separately do not.
-#[derive(Default)]
-struct Conditions<'a> {
-    series: Vec<&'a Option<TagFilter>>,
-    rows: Vec<&'a Option<Expr>>,
-    derivations: Vec<&'a Vec<Derivation>>,
-    kinds: Vec<&'a SchemaQueryKind>,
-}
-
-impl<'a> Conditions<'a> {
-    /// Returns a copy of `request` for `shards`, whose conditions are clones of the first equal ones.
-    fn scan(&mut self, request: &'a ScanRequest, shards: &[ShardRef]) -> ScanRequest {
-        ScanRequest {
-            shards: shards.to_vec(),
-            series: first_equal(&mut self.series, &request.series),
-            rows: first_equal(&mut self.rows, &request.rows),
-            derivations: first_equal(&mut self.derivations, &request.derivations),
-            ..request.clone()
-        }
-    }
-
-    /// Works like [`Self::scan`].
-    fn lookup(&mut self, request: &'a SchemaQuery, shards: &[ShardRef]) -> SchemaQuery {
-        SchemaQuery {
-            shards: shards.to_vec(),
-            // As for a single schema query, only a cost depends on the time range within the shards.
-            time: if request.kind == SchemaQueryKind::Cost { request.time } else { TimeRange::ALL },
-            series: first_equal(&mut self.series, &request.series),
-            kind: first_equal(&mut self.kinds, &request.kind),
-            ..request.clone()
-        }
-    }
-}
-
-fn first_equal<'a, T: Clone + PartialEq>(known: &mut Vec<&'a T>, value: &'a T) -> T {
-    let first = known.iter().copied().find(|known| *known == value);
-    if first.is_none() && known.len() < VARIANTS_MAX {
-        known.push(value);
-    }
-    first.unwrap_or(value).clone()
 }
