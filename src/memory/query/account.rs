@@ -29,6 +29,7 @@ impl Grant {
             // A query of another node has one unqueued grant per scan and core, and they must fit together.
             room_max: if holding.bytes == 0 { pool.scan_target() / 4 } else { u64::MAX },
             used: AtomicU64::new(0),
+            reclaimable: AtomicU64::new(0),
             needed: AtomicU64::new(0),
             held: AtomicU64::new(holding.bytes),
             is_initial: AtomicBool::new(holding.class == Class::Initial),
@@ -69,6 +70,8 @@ struct Balance {
     room_max: u64,
     /// The sum of the reservations.
     used: AtomicU64,
+    /// The part of `used` that does not count toward the query's limit.
+    reclaimable: AtomicU64,
     needed: AtomicU64,
     /// These two change only under the pool's lock.
     held: AtomicU64,
@@ -156,6 +159,21 @@ impl QueryAccount {
         free + balance.held.load(SeqCst).saturating_sub(self.used())
     }
 
+    /// Marks reserved bytes as ones that the query can do without, and frees as it nears its limit. Any core
+    /// may need the memory before then, so the query may exceed its limit and its grant by this much.
+    pub fn mark_reclaimable(&self, bytes: u64) {
+        if let Some(balance) = &self.0 {
+            balance.reclaimable.fetch_add(bytes, SeqCst);
+        }
+    }
+
+    /// Undoes [`Self::mark_reclaimable`].
+    pub fn unmark_reclaimable(&self, bytes: u64) {
+        if let Some(balance) = &self.0 {
+            balance.reclaimable.fetch_sub(bytes, SeqCst);
+        }
+    }
+
     /// Must succeed before the query has its first effect, after which it cannot start over. Sets aside room
     /// for the query to grow, and `buffer_bytes` more. Later calls do nothing.
     pub fn commit(&self, buffer_bytes: u64) -> Result<()> {
@@ -188,9 +206,12 @@ impl Account for QueryAccount {
             let used = self.used();
             let (requested, limit) = (used.saturating_add(more), self.limit());
             if requested > limit {
-                return Err(Error::QueryTooLarge { requested, limit });
+                let requested = requested.saturating_sub(balance.reclaimable.load(SeqCst));
+                if requested > limit {
+                    return Err(Error::QueryTooLarge { requested, limit });
+                }
             }
-            balance.hold(requested)?;
+            balance.hold(requested.min(limit))?;
             if balance.used.compare_exchange(used, requested, SeqCst, SeqCst).is_ok() {
                 return Ok(());
             }

@@ -156,6 +156,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next batch.
     pub(crate) async fn next(&mut self) -> Result<Option<InputBatch>> {
+        self.ahead.reclaim_memory();
         let mut next = if self.interleaved { self.next_merged().await? } else { None };
         while !self.interleaved && !self.streams.is_empty() {
             self.start(0).await?;

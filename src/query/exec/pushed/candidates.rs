@@ -94,8 +94,9 @@ impl<'a, D: DataSource> TieBreaker<'a, D> {
         Self { rule: None, overlap: None, ahead: list.read_ahead() }
     }
 
-    pub(super) fn begin_measurement(&mut self) {
+    pub(super) fn begin_measurement(&mut self, index: usize) {
         self.rule = None;
+        self.ahead.skip_to(index);
     }
 
     /// Puts the batch in InfluxDB's order. Returns false if the candidates do not determine it.

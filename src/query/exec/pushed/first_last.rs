@@ -44,9 +44,10 @@ impl<'a, D: DataSource> FirstLastResolver<'a, D> {
         Self { has_too_many_series: false, results: HashMap::new(), overlaps: None, ahead: HashMap::new() }
     }
 
-    pub(super) fn begin_measurement(&mut self) {
+    pub(super) fn begin_measurement(&mut self, index: usize) {
         self.has_too_many_series = false;
         self.results.clear();
+        self.ahead.values_mut().for_each(|ahead| ahead.skip_to(index));
     }
 
     /// Returns whether it is known that [`Self::resolve`] changes nothing.

@@ -138,6 +138,7 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         if let Some(batch) = self.ready.next() {
             return Ok(Pushed::Batch(InputBatch::Rows(batch)));
         }
+        self.ahead.reclaim_memory();
         match self.try_next().await {
             // Rows are processed one window at a time, which needs less memory.
             Err(
@@ -206,8 +207,8 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         let ((merged, held), scan) = (started.await?, list.scans[index]);
         let run_limit = RunLimit::new(list.plan, scan, list.context.limits());
         self.running = Some(RunningScan { scan, merged, run_limit, held: held.map(|it| Pushed::Batch(*it)) });
-        self.first_last.begin_measurement();
-        self.ties.begin_measurement();
+        self.first_last.begin_measurement(index);
+        self.ties.begin_measurement(index);
         Ok(())
     }
 

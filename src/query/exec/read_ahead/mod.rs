@@ -16,19 +16,22 @@
 //! - A read that does not fit in a batch is sent on its own in its turn, and its result is streamed. The
 //!   later steps are dropped, so that it has all of the query's memory. They begin again afterward.
 //! - Steps that run ahead hold complete results, and no open scans.
+//! - Their memory never makes a query exceed its limit: it is [`Reclaimable`], and they are dropped once the
+//!   query has three quarters of its limit.
 //! - The error of a step is returned in its turn.
 
 mod pace;
 mod step_source;
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use tidemark_memory::{QueryAccount, Reservation};
+use tidemark_memory::{Account, QueryAccount, Reservation};
 
 use self::pace::Pace;
 pub(crate) use self::step_source::StepSource;
@@ -77,6 +80,24 @@ impl<'a, D: DataSource, T> ReadAhead<'a, D, T> {
         self.steps.clear();
     }
 
+    /// Drops everything that was read ahead if the query needs the memory.
+    #[inline]
+    pub(crate) fn reclaim_memory(&mut self) {
+        let Some(step) = self.steps.front() else { return };
+        let account = step.charge.account();
+        if account.used() > account.limit() / 4 * 3 {
+            self.steps.clear();
+            self.pace.record_overflow(0);
+        }
+    }
+
+    /// Drops the steps before `index`, which will not be taken.
+    pub(crate) fn skip_to(&mut self, index: usize) {
+        self.steps.drain(..self.steps.len().min(index - self.first));
+        self.first = index;
+        self.reclaim_memory();
+    }
+
     /// Returns the result of the step for the measurement at `index`, which must grow from call to call.
     /// `begin` returns the step for any index.
     pub(crate) async fn take(
@@ -84,8 +105,7 @@ impl<'a, D: DataSource, T> ReadAhead<'a, D, T> {
         index: usize,
         begin: impl Fn(usize, StepSource<'a, D>) -> StepFuture<'a, T>,
     ) -> Result<T> {
-        self.steps.drain(..self.steps.len().min(index - self.first));
-        self.first = index;
+        self.skip_to(index);
         if self.steps.is_empty() && (self.count < MEASUREMENTS_MIN || !self.storage.supports_batches()) {
             return begin(index, StepSource::direct(self.storage)).await;
         }
@@ -100,6 +120,7 @@ impl<'a, D: DataSource, T> ReadAhead<'a, D, T> {
         if is_alone {
             self.push_step(&begin);
         }
+        self.steps[0].reclaimable.set(0);
         loop {
             self.context.consume_cpu_budget(STEP_NS).await?;
             self.steps[0].advance().await;
@@ -130,7 +151,9 @@ impl<'a, D: DataSource, T> ReadAhead<'a, D, T> {
         let exchange = Rc::<Exchange>::default();
         let source = StepSource::batched(self.storage, exchange.clone());
         let future = Some(begin(self.first + self.steps.len(), source));
-        self.steps.push_back(Step { future, output: None, exchange, charge: self.context.charge() });
+        let charge = self.context.charge();
+        let reclaimable = Reservation::from(Reclaimable(charge.account().clone()));
+        self.steps.push_back(Step { future, output: None, exchange, charge, reclaimable });
     }
 
     async fn begin_later_steps(
@@ -220,6 +243,22 @@ impl<'a, D: DataSource, T> ReadAhead<'a, D, T> {
     }
 }
 
+/// Counts memory that is charged elsewhere as [reclaimable](QueryAccount::mark_reclaimable).
+struct Reclaimable(QueryAccount);
+
+impl Account for Reclaimable {
+    type Error = Infallible;
+
+    fn grow(&self, _: u64, more: u64) -> std::result::Result<(), Infallible> {
+        self.0.mark_reclaimable(more);
+        Ok(())
+    }
+
+    fn shrink(&self, _: u64, less: u64) {
+        self.0.unmark_reclaimable(less);
+    }
+}
+
 /// The step of one measurement. It has either a future or an output.
 struct Step<'a, T> {
     future: Option<StepFuture<'a, T>>,
@@ -227,6 +266,8 @@ struct Step<'a, T> {
     exchange: Rc<Exchange>,
     /// Covers the step while it runs ahead. Results have their own charges.
     charge: Reservation<QueryAccount>,
+    /// The step and its results, until its turn.
+    reclaimable: Reservation<Reclaimable>,
 }
 
 impl<T> Step<'_, T> {
@@ -254,6 +295,55 @@ impl<T> Step<'_, T> {
         let growth = bytes.saturating_sub(self.charge.bytes());
         let Some(left) = spare_bytes.checked_sub(growth) else { return false };
         *spare_bytes = left;
-        self.charge.resize(bytes).is_ok()
+        let fits = self.charge.resize(bytes).is_ok();
+        self.reclaimable.set(self.charge.bytes() + self.exchange.scan_bytes.get());
+        fits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+    use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind};
+    use tidemark_memory::{QueryPool, Urgency};
+    use tidemark_model::TimeRange;
+
+    use super::*;
+    use crate::context::Limits;
+    use crate::source::PolicyName;
+    use crate::source::memory::MemorySource;
+
+    /// A step that keeps 64 KiB.
+    fn step(at: usize, source: StepSource<'_, MemorySource>) -> StepFuture<'_, usize> {
+        Box::pin(async move {
+            let (shards, measurements, series, limit, budget_bytes) = Default::default();
+            let (time, kind) = (TimeRange::ALL, SchemaQueryKind::Series);
+            let query = SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes };
+            let policy = PolicyName { database: "db".into(), retention_policy: "autogen".into() };
+            source.keep(64 << 10);
+            source.query_schema(&policy, &query).await.map(|_| at)
+        })
+    }
+
+    #[test]
+    fn steps_that_run_ahead_leave_the_query_its_whole_limit() {
+        let grant = QueryPool::new(1, 16 << 20).open(Urgency::Committed);
+        let (account, storage) = (grant.account(), MemorySource::default());
+        let (limit, context) = (account.limit(), QueryContext::new(Limits::default()));
+        context.attach(Reservation::new(&account));
+        let mut parts = [0, 1].map(|_| ReadAhead::new(&storage, &context, 100));
+        for part in &mut parts {
+            assert_eq!(block_on(part.take(0, step)), Ok(0));
+        }
+        assert!(account.used() > limit / 8);
+        let mut own = Reservation::new(&account);
+        assert!(own.grow(limit + 1).is_err());
+        assert!(own.grow(limit).is_ok());
+        own.shrink(limit / 10);
+        for part in &mut parts {
+            assert_eq!(block_on(part.take(1, step)), Ok(1));
+        }
+        assert_eq!(account.used(), own.bytes());
+        assert!(own.grow(limit / 10 + 1).is_err());
     }
 }

@@ -40,6 +40,7 @@ impl<'a, D: DataSource> StepSource<'a, D> {
     pub(crate) fn keep(&self, bytes: u64) {
         if let Some(exchange) = &self.exchange {
             exchange.kept_bytes.update(|kept| kept + bytes);
+            exchange.scan_bytes.set(0);
         }
     }
 
@@ -76,8 +77,11 @@ impl<'a, D: DataSource> StepSource<'a, D> {
         let Response::Results(results) = self.ask(policy, || Read::Scan(request.clone())).await else {
             return Box::pin(self.storage.scan(policy, request)).await;
         };
-        let stream = |(result, charge)| match result {
+        let stream = |(result, charge): (ReadResult, Reservation<QueryAccount>)| match result {
             ReadResult::Scan { chunks, peak_bytes } if !chunks.is_empty() => {
+                if let Some(exchange) = &self.exchange {
+                    exchange.scan_bytes.update(|bytes| bytes + charge.bytes());
+                }
                 Some(D::Stream::buffered(BufferedScan { chunks: chunks.into_iter(), peak_bytes, charge }))
             }
             _ => None,
@@ -127,6 +131,8 @@ pub(super) struct Exchange {
     request: RefCell<Option<Rc<Request>>>,
     response: RefCell<Option<Response>>,
     kept_bytes: Cell<u64>,
+    /// The charges of the scan results that the step holds.
+    pub scan_bytes: Cell<u64>,
 }
 
 impl Exchange {
