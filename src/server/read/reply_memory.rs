@@ -5,7 +5,9 @@ use std::cell::{Cell, RefCell};
 use tidemark_engine::Result;
 use tidemark_engine::scan::page::PageReply;
 use tidemark_engine::scan::request::SchemaQueryReply;
+use tidemark_engine::task::YieldBudget;
 use tidemark_memory::{QueryAccount, Reservation};
+use tidemark_query::source::merge_schema::merge_schema_replies;
 
 /// The vector of a name, and the allocator's rounding.
 const NAME_BYTES: usize = 32;
@@ -48,6 +50,18 @@ impl ReplyMemory {
         Ok(charge.cover(self.bytes.get())?)
     }
 
+    /// Merges the replies that were added last, and lowers the charge to the result. The cores mostly return
+    /// the same schemas, of which a plan keeps one copy.
+    pub(super) async fn merge_last(&self, replies: Vec<SchemaQueryReply>) -> Result<Vec<SchemaQueryReply>> {
+        if self.keeps_all {
+            return Ok(replies);
+        }
+        let merged = Vec::from_iter(merge_schema_replies(replies, &YieldBudget::new()).await);
+        self.release_last();
+        self.add(&merged)?;
+        Ok(merged)
+    }
+
     pub(super) fn release_last(&self) {
         self.bytes.set(self.previous_bytes.get());
         // Lowering a charge cannot fail.
@@ -70,5 +84,25 @@ pub(super) fn reply_bytes(reply: &SchemaQueryReply) -> u64 {
             values.iter().map(|(measurement, key, value)| name(measurement) + name(key) + name(value)).sum()
         }
         SchemaQueryReply::Cost(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+    use tidemark_engine::scan::request::MeasurementSchema;
+
+    use super::*;
+
+    #[test]
+    fn equal_schemas_of_several_cores_are_charged_once() -> Result<()> {
+        let schema =
+            |at: u16| MeasurementSchema { measurement: at.to_be_bytes().to_vec(), ..Default::default() };
+        let reply = SchemaQueryReply::Schema((0..300).map(schema).collect());
+        let (memory, replies) = (ReplyMemory::default(), vec![reply.clone(); 4]);
+        memory.add(&replies)?;
+        assert_eq!(block_on(memory.merge_last(replies))?.len(), 1);
+        assert_eq!(memory.bytes.get(), COPIES * reply_bytes(&reply));
+        Ok(())
     }
 }
