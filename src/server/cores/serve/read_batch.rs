@@ -1,5 +1,9 @@
 //! Runs a [read batch](tidemark_query::source::batch) on one core. Only one of its scans is open at a time.
 
+use std::future::poll_fn;
+use std::task::Poll;
+
+use futures_lite::future::or;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::scan::may_have_rows;
 use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind};
@@ -14,12 +18,12 @@ use crate::cores::request::ReadBatch;
 
 /// Estimated cost of starting a read, in nanoseconds.
 const READ_NS: u64 = 5_000;
-/// A batch begins no more reads after this time, because the client gets no rows while it runs.
+/// Only the first read of a batch continues after this time, because the client gets no rows meanwhile.
 const DURATION_NS_MAX: u64 = 1_000_000_000;
 
 impl<D: Disk> Server<D> {
-    /// Returns the results of the reads before the first that exceeds a limit. The coordinator sends that one
-    /// again on its own, and then gets its error if it has one.
+    /// Returns the results of the reads before the first that fails or is overdue. The coordinator sends that
+    /// one again on its own, and then gets its error if it has one.
     pub(super) async fn read_batch(&self, batch: ReadBatch) -> Result<BatchReply> {
         let mut room = Room { charge: Reservation::new(&batch.account), bytes_max: batch.bytes_max };
         let mut results = Vec::new();
@@ -29,31 +33,41 @@ impl<D: Disk> Server<D> {
         let views = self.unless_moved(&batch.shards, self.store.read_views(&batch.shards)).await?;
         for read in batch.reads.iter().take_while(|_| self.now_ns() < deadline_ns) {
             let bytes_before = room.charge.bytes();
-            let result = match &**read {
-                Read::Scan(scan)
-                    if !may_have_rows(&views, &scan.measurement, scan.time, &yield_budget).await? =>
-                {
-                    room.admit(ReadResult::Scan { chunks: Vec::new(), peak_bytes: 0 })
-                }
-                Read::Scan(scan) => {
-                    let request = ScanRequest { shards: batch.shards.to_vec(), ..scan.clone() };
-                    self.scan_within(request, &mut room).await
-                }
-                Read::Lookup(query) => {
-                    // As for a single schema query, only a cost depends on the time range within the shards.
-                    let time = if query.kind == SchemaQueryKind::Cost { query.time } else { TimeRange::ALL };
-                    let request = SchemaQuery { shards: batch.shards.to_vec(), time, ..query.clone() };
-                    let reply = self.query_schema(request, room.charge.sibling());
-                    reply.await.and_then(|reply| room.admit(ReadResult::Lookup(reply)))
+            let running = async {
+                match &**read {
+                    Read::Scan(scan)
+                        if !may_have_rows(&views, &scan.measurement, scan.time, &yield_budget).await? =>
+                    {
+                        room.admit(ReadResult::Scan { chunks: Vec::new(), peak_bytes: 0 })
+                    }
+                    Read::Scan(scan) => {
+                        let request = ScanRequest { shards: batch.shards.to_vec(), ..scan.clone() };
+                        self.scan_within(request, &mut room).await
+                    }
+                    Read::Lookup(query) => {
+                        // As for a single schema query, only a cost depends on the time within a shard.
+                        let time =
+                            if query.kind == SchemaQueryKind::Cost { query.time } else { TimeRange::ALL };
+                        let request = SchemaQuery { shards: batch.shards.to_vec(), time, ..query.clone() };
+                        let reply = self.query_schema(request, room.charge.sibling());
+                        reply.await.and_then(|reply| room.admit(ReadResult::Lookup(reply)))
+                    }
                 }
             };
+            // Another core may have stopped before this read, and then its result would be discarded.
+            let is_first = results.is_empty();
+            let overdue = poll_fn(|_| match !is_first && self.now_ns() >= deadline_ns {
+                true => Poll::Ready(None),
+                false => Poll::Pending,
+            });
+            let result: Option<Result<ReadResult>> = or(async { Some(running.await) }, overdue).await;
             match result {
-                Ok(result) => results.push(result),
-                Err(Error::Budget { .. } | Error::Full { .. } | Error::Limit { .. } | Error::Invalid(_)) => {
+                Some(Ok(result)) => results.push(result),
+                Some(Err(error)) if is_first && !may_succeed_alone(&error) => return Err(error),
+                _ => {
                     room.charge.resize(bytes_before)?;
                     break;
                 }
-                Err(error) => return Err(error),
             }
             yield_budget.consume_at_least(READ_NS).await;
         }
@@ -71,6 +85,10 @@ impl<D: Disk> Server<D> {
         chunks.shrink_to_fit();
         Ok(ReadResult::Scan { chunks, peak_bytes: scan.peak_bytes() })
     }
+}
+
+fn may_succeed_alone(error: &Error) -> bool {
+    matches!(error, Error::Budget { .. } | Error::Full { .. } | Error::Limit { .. } | Error::Invalid(_))
 }
 
 /// The memory for the results of a batch.
