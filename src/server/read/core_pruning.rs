@@ -54,6 +54,8 @@ pub(crate) struct TagCoreIndex {
     hasher: DefaultHashBuilder,
     /// The cores with too many series or tags to index.
     unindexed: CoreSet,
+    /// The monotonic time at which it was built.
+    pub built_ns: u64,
 }
 
 impl TagCoreIndex {

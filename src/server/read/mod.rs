@@ -230,7 +230,7 @@ impl FanOut {
             let candidates = index.cores_for(filter);
             by_core.retain(|core, _| candidates.may_contain(*core));
         } else if TagCoreIndex::can_prune(filter)
-            && !self.cache.borrow().has_overflowing_index(&cache_key)
+            && !self.cache.borrow().has_overflowing_index(&cache_key, self.cores.runtime().monotonic_ns())
             && self.cores.runtime().monotonic_ns() >= self.next_index_build_ns.get()
         {
             self.next_index_build_ns.set(u64::MAX);
@@ -245,7 +245,8 @@ impl FanOut {
         let now_ns = || self.cores.runtime().monotonic_ns();
         let (start_ns, schema_version) = (now_ns(), self.cores.schema_changes());
         // If the build fails, queries continue to use all cores.
-        if let Ok(index) = self.build_tag_index(&cache_key.measurement, by_core).await {
+        if let Ok(mut index) = self.build_tag_index(&cache_key.measurement, by_core).await {
+            index.built_ns = start_ns;
             self.cache.borrow_mut().insert(cache_key, schema_version, CachedValue::TagIndex(Rc::new(index)));
         }
         self.next_index_build_ns.set(now_ns() + INDEX_BUILD_BACKOFF_FACTOR * (now_ns() - start_ns));

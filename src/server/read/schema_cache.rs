@@ -26,6 +26,9 @@ const FILTERED_KEY_BYTES_MAX: usize = 1 << 10;
 /// The most measurements in one key. The reply for more would rarely be small enough to cache.
 const LISTED_NAMES_MAX: usize = 256;
 
+/// How long an overflowing [`TagCoreIndex`] is not rebuilt. Only deletes can make its series fit.
+const OVERFLOW_RECHECK_NS: u64 = 60_000_000_000;
+
 /// The estimated memory overhead per cached name.
 const NAME_OVERHEAD_BYTES: usize = 32;
 
@@ -171,9 +174,10 @@ impl SchemaCache {
         self.entries.get(key).map(|entry| (entry.schema_version, entry.value.clone()))
     }
 
-    /// Returns whether the entry is a [`TagCoreIndex`], however old, that is not worth building again.
-    pub(crate) fn has_overflowing_index(&self, key: &SchemaCacheKey) -> bool {
-        matches!(self.get_unchecked(key), Some((_, CachedValue::TagIndex(index))) if index.is_overflowing())
+    /// Returns whether the entry is a [`TagCoreIndex`], even a stale one, that is not worth rebuilding yet.
+    pub(crate) fn has_overflowing_index(&self, key: &SchemaCacheKey, now_ns: u64) -> bool {
+        let Some((_, CachedValue::TagIndex(index))) = self.get_unchecked(key) else { return false };
+        index.is_overflowing() && now_ns < index.built_ns + OVERFLOW_RECHECK_NS
     }
 
     /// Caches a value, replacing any previous one. Does nothing if the value is too large.
@@ -191,10 +195,13 @@ impl SchemaCache {
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::block_on;
     use tidemark_engine::data::TagFilter;
+    use tidemark_engine::task::YieldBudget;
     use tidemark_model::TimeRange;
 
     use super::*;
+    use crate::read::core_pruning::SERIES_MAX;
 
     fn cache_key(measurement: &str) -> SchemaCacheKey {
         let (node, measurement) = (NodeId(1), measurement.into());
@@ -206,6 +213,16 @@ mod tests {
     fn insert_series(cache: &mut SchemaCache, measurement: &str, key_bytes: usize) {
         let reply = SchemaQueryReply::Series(vec![vec![b'k'; key_bytes]]);
         cache.insert(cache_key(measurement), 1, CachedValue::Reply(reply));
+    }
+
+    #[test]
+    fn overflowing_index_is_rebuilt_after_a_minute() {
+        let keys = vec![b"m,h=a".to_vec(); SERIES_MAX + 1];
+        let (mut cache, mut index) = (SchemaCache::new(BYTES_MAX), TagCoreIndex::default());
+        block_on(index.add_core(0, &keys, &YieldBudget::new()));
+        cache.insert(cache_key("m"), 1, CachedValue::TagIndex(Rc::new(index)));
+        assert!(cache.has_overflowing_index(&cache_key("m"), OVERFLOW_RECHECK_NS - 1));
+        assert!(!cache.has_overflowing_index(&cache_key("m"), OVERFLOW_RECHECK_NS));
     }
 
     #[test]
