@@ -114,6 +114,22 @@ binary_struct!(RemoteScanRequest { is_long, limits, request });
 binary_struct!(RemoteSchemaRequest { cached_version, limits, request });
 binary_struct!(RemoteSchemaResponse { schema_version, replies, stale });
 
+impl RemoteSchemaResponse {
+    /// Returns the encoding. It frees each reply once that is encoded, and yields between them.
+    pub(super) async fn encode_gradually(self) -> Vec<u8> {
+        let (mut bytes, yield_budget) = (Vec::new(), YieldBudget::new());
+        self.schema_version.put(&mut bytes);
+        self.replies.as_ref().map(|replies| replies.len() as u64).put(&mut bytes);
+        for reply in self.replies.into_iter().flatten() {
+            let start = bytes.len();
+            reply.put(&mut bytes);
+            yield_budget.consume((bytes.len() - start) as u64).await;
+        }
+        self.stale.put(&mut bytes);
+        bytes
+    }
+}
+
 /// One message in a response stream.
 #[derive(Debug, PartialEq)]
 pub(crate) enum ReadMessage {

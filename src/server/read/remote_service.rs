@@ -7,7 +7,7 @@
 use std::pin::pin;
 use std::rc::Rc;
 
-use tidemark_engine::data::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::data::binary::{BinaryCodec, decode_exact};
 use tidemark_engine::data::{NodeId, ShardRef};
 use tidemark_engine::{Error, Result as EngineResult};
 use tidemark_memory::{Grant, QueryAccount, Reservation, Urgency};
@@ -135,7 +135,7 @@ impl FanOut {
                 Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
             }
         };
-        let bytes = encode(&RemoteSchemaResponse { schema_version, replies, stale });
+        let bytes = RemoteSchemaResponse { schema_version, replies, stale }.encode_gradually().await;
         let mut parts = bytes.chunks(PART_BYTES).peekable();
         while let Some(part) = parts.next() {
             let message = ReadMessage::Part { bytes: part.to_vec(), is_last: parts.peek().is_none() };
