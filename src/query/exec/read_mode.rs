@@ -105,10 +105,7 @@ impl ReadMode {
             // `field = field` is true exactly when the field is present.
             let field = || ScanExpr::Field(name.clone());
             let is_present = binary(BinaryOp::Equal, field(), field());
-            narrowed.rows = Some(match narrowed.rows.take() {
-                None => is_present,
-                Some(rows) => binary(BinaryOp::And, rows, is_present),
-            });
+            narrowed.row_restriction = Some(is_present);
         }
         Some(Cow::Owned(narrowed))
     }

@@ -80,7 +80,7 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
     let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
     // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
-    let kind = SchemaQueryKind::TopSeries { order, rows: scan.rows.clone() };
+    let kind = SchemaQueryKind::TopSeries { order, rows: scan.rows() };
     let end = if plan.slimit == 0 { u64::MAX } else { plan.soffset.saturating_add(plan.slimit) };
     let (mut sorted, mut tag_sets) = (BTreeMap::new(), TagSets::new());
     for key in fetch_series_keys(storage, scan, time, kind, end, context.limits().budget_bytes).await? {

@@ -102,8 +102,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 name: name.clone().into_bytes(),
                 value: value.clone(),
             });
-            let filter = &mut scan.to_mut().series;
-            *filter = Some(TagFilter::all(filter.take().into_iter().chain(tags)));
+            scan.to_mut().restrictions.extend(tags);
         }
     }
 

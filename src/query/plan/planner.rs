@@ -21,7 +21,7 @@ use super::inputs::{Input, Inputs};
 use super::operators::Operator;
 use super::pushdown::{ScanSupport, push_down_functions};
 use super::subqueries::plan_subqueries;
-use super::tree::{MeasurementScan, Output, Plan, PlannedSource, RowOrder, SubquerySource};
+use super::tree::{MeasurementScan, Output, Plan, PlannedSource, RowOrder, ScanCondition, SubquerySource};
 use crate::bind::scan_filter::{split_condition, text};
 use crate::bind::tree::{BoundSelect, InputColumn, Node, Relation, RowLimits, StoredMeasurement, Typed};
 use crate::bind::types::Type;
@@ -52,6 +52,8 @@ pub(crate) async fn plan(
 const FIELD_NS: u64 = 300;
 /// The most parts that one statement is split into. All of them run at once.
 const PARTS_MAX: usize = 64;
+/// The most variants of a condition that are remembered for sharing. They differ in which names are fields.
+const CONDITIONS_MAX: usize = 16;
 
 pub(super) struct Planner<'a> {
     pub(super) select: &'a BoundSelect,
@@ -104,10 +106,12 @@ impl Planner<'_> {
         let planner = self.for_select(rewritten.as_deref().unwrap_or(self.select));
         let mut plan = Plan { outer_dimension_count, fill: self.select.fill, ..self.empty_plan(dimensions) };
         planner.plan_columns(&mut plan).await?;
+        let mut conditions = Vec::new();
         for (at, source) in planner.select.sources.iter().enumerate() {
             match &source.relation {
                 Relation::Measurement(stored) => {
-                    plan.sources.extend(planner.plan_measurement(at, stored, &plan.inputs).await?);
+                    plan.sources
+                        .extend(planner.plan_measurement(at, stored, &plan.inputs, &mut conditions).await?);
                 }
                 Relation::Subquery(inner) => {
                     for only_for in planner.subquery_copies(&plan)? {
@@ -218,12 +222,13 @@ impl Planner<'_> {
     }
 
     /// Plans the scan of the source with index `at`. Returns `None` if it has none of the requested fields or
-    /// no series can match.
+    /// no series can match. `conditions` holds those of earlier sources, most recently used first.
     async fn plan_measurement(
         &self,
         at: usize,
         stored: &Rc<StoredMeasurement>,
         inputs: &[Input],
+        conditions: &mut Vec<Rc<ScanCondition>>,
     ) -> Result<Option<PlannedSource>> {
         let (mut columns, mut positions) = (Vec::new(), Vec::with_capacity(inputs.len()));
         for input in inputs {
@@ -246,7 +251,16 @@ impl Planner<'_> {
         if series == Some(TagFilter::Constant(false)) {
             return Ok(None);
         }
-        let scan = MeasurementScan { measurement: stored.clone(), series, rows, columns, positions };
+        let own = ScanCondition { series, rows };
+        let condition = match conditions.iter().position(|earlier| **earlier == own) {
+            Some(position) => conditions.remove(position),
+            None => Rc::new(own),
+        };
+        conditions.truncate(CONDITIONS_MAX - 1);
+        conditions.insert(0, condition.clone());
+        let (measurement, restrictions, row_restriction) = (stored.clone(), Vec::new(), None);
+        let scan =
+            MeasurementScan { measurement, condition, restrictions, row_restriction, columns, positions };
         Ok(Some(PlannedSource::Measurement(Box::new(scan))))
     }
 

@@ -7,7 +7,9 @@
 use std::rc::Rc;
 
 use tidemark_engine::data::TagFilter;
-use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn, SchemaQuery, SchemaQueryKind};
+use tidemark_engine::scan::request::{
+    BinaryOp as ScanOp, Expr as ScanExpr, ScanColumn, SchemaQuery, SchemaQueryKind,
+};
 use tidemark_influxql::ast::Fill;
 use tidemark_model::{FieldType, TimeRange};
 
@@ -15,6 +17,7 @@ use super::eval::ColumnExpr;
 use super::inputs::Input;
 use super::operators::Operator;
 use super::pushdown::Pushdown;
+use crate::bind::scan_filter::binary;
 use crate::bind::tree::StoredMeasurement;
 use crate::bind::types::Type;
 use crate::functions::holt_winters::HoltWinters;
@@ -73,24 +76,48 @@ pub(crate) enum PlannedSource {
     Subquery(Box<SubquerySource>),
 }
 
+/// A WHERE clause as it applies to a measurement. Measurements share it, because it may list thousands of
+/// values.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct ScanCondition {
+    /// The part that selects series by their tags.
+    pub series: Option<TagFilter>,
+    /// The rest, which is evaluated for each row.
+    pub rows: Option<ScanExpr>,
+}
+
 /// The scan of one measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct MeasurementScan {
     pub measurement: Rc<StoredMeasurement>,
-    /// The part of the WHERE clause that selects series by their tags.
-    pub series: Option<TagFilter>,
-    /// The rest of the WHERE clause, which is evaluated for each row.
-    pub rows: Option<ScanExpr>,
+    pub condition: Rc<ScanCondition>,
+    /// Further conditions that the series must meet.
+    pub restrictions: Vec<TagFilter>,
+    /// A further condition that the rows must meet.
+    pub row_restriction: Option<ScanExpr>,
     pub columns: Vec<ScanColumn>,
     /// For each of [`Plan::inputs`], its index in `columns`, or `None` if this measurement lacks it.
     pub positions: Vec<Option<usize>>,
 }
 
 impl MeasurementScan {
+    /// Returns the filter for the series that the scan selects.
+    pub(crate) fn series(&self) -> Option<TagFilter> {
+        if self.restrictions.is_empty() {
+            return self.condition.series.clone();
+        }
+        Some(TagFilter::all(self.condition.series.iter().chain(&self.restrictions).cloned()))
+    }
+
+    /// Returns the filter for the rows that the scan selects.
+    pub(crate) fn rows(&self) -> Option<ScanExpr> {
+        let parts = self.condition.rows.iter().chain(&self.row_restriction).cloned();
+        parts.reduce(|left, right| binary(ScanOp::And, left, right))
+    }
+
     /// Returns a request for the series that the scan selects.
     pub(crate) fn request(&self, kind: SchemaQueryKind, time: TimeRange, budget_bytes: u64) -> SchemaQuery {
-        let (measurements, series) =
-            (Some(vec![self.measurement.schema.measurement.clone()]), self.series.clone());
+        let (measurements, series) = (Some(vec![self.measurement.schema.measurement.clone()]), self.series());
         SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit: 0, budget_bytes }
     }
 }

@@ -1,15 +1,22 @@
 //! Tests that reading many measurements in batches does not change a result.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_lite::future::block_on;
 use tidemark_engine::data::TagFilter;
 use tidemark_engine::data::binary::{decode_exact, encode};
 use tidemark_engine::scan::request::Expr;
+use tidemark_influxql::Statement;
 
 use super::{query_json, source};
+use crate::conformance_tests::parse_and_resolve;
+use crate::plan::PlannedSource;
+use crate::select::prepare;
 use crate::source::batch::{Read, Reads};
 use crate::source::patterns::share_patterns;
+use crate::{Limits, QueryContext, StatementContext};
 
 /// Returns measurements that differ in their tags, fields and times. Most have ties.
 fn lines(first_value: usize) -> String {
@@ -82,4 +89,19 @@ fn measurements_share_each_regex_on_the_coordinator_and_on_replicas() {
     let mut received: Reads = decode_exact(&encode(&sent)).expect("failed to decode the reads");
     share_patterns(&mut received);
     assert_eq!(pattern_copies(&received), 2);
+}
+
+#[test]
+fn measurements_share_one_copy_of_a_condition() {
+    let source = source(&String::from_iter((0..50).map(|at| format!("m{at},h=a v=1 5\n"))), "");
+    let query = "SELECT v FROM /m/ WHERE h =~ /^(a|b|c)$/ AND v > 0";
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
+    let context =
+        StatementContext { now: 0, query: QueryContext::new(Limits::default()), wants_advice: false };
+    let (plan, _) = block_on(prepare(&source, &statement, &context)).unwrap();
+    let addresses = plan.sources.iter().map(|source| match source {
+        PlannedSource::Measurement(scan) => Rc::as_ptr(&scan.condition),
+        PlannedSource::Subquery(_) => panic!("the query has no subquery"),
+    });
+    assert_eq!((plan.sources.len(), BTreeSet::from_iter(addresses).len()), (50, 1));
 }

@@ -156,8 +156,7 @@ fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&Slice], is_exact: boo
             let measurement = scan.measurement.schema.measurement.as_slice();
             let series = &series[series.partition_point(|it| it.name() < measurement)..];
             let series = &series[..series.partition_point(|it| it.name() == measurement)];
-            let filter = series_filter(&plan.dimensions, series, is_exact);
-            scan.series = Some(TagFilter::all(scan.series.take().into_iter().chain([filter])));
+            scan.restrictions.push(series_filter(&plan.dimensions, series, is_exact));
             !series.is_empty()
         }
     });
