@@ -96,7 +96,9 @@ impl fmt::Display for QueryError {
                 "query needs {requested} bytes of memory, {max} are allowed: narrow the time range, select \
                  fewer series, group by a longer interval, or raise [engine] memory"
             ),
-            Self::Overloaded => f.write_str("other queries or writes are using the memory; retry later"),
+            Self::Overloaded => f.write_str(
+                "other queries or writes are using the memory; retry later, or raise [engine] memory",
+            ),
             Self::Killed => f.write_str("query interrupted"),
             Self::Timeout => f.write_str("query-timeout limit exceeded"),
             Self::Aborted => f.write_str("query aborted"),
