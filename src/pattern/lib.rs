@@ -59,7 +59,18 @@ impl Pattern {
     pub fn new(pattern: &str, limits: Limits) -> Result<Self, Error> {
         match Split::new(pattern, LIST_BYTES_MIN, limits) {
             Some(split) => Ok(Self(Form::Split(Box::new(split)))),
-            None => Self::as_automaton(pattern, limits),
+            None => Self::as_trimmed_automaton(pattern, limits),
+        }
+    }
+
+    /// Leaves out a `.*` at either end. It cannot change a search's result, but often takes longer to compile
+    /// than the rest. If those characters belong to something else, as in `a\.*`, the rest is invalid.
+    fn as_trimmed_automaton(pattern: &str, limits: Limits) -> Result<Self, Error> {
+        let trimmed = pattern.strip_suffix(".*").unwrap_or(pattern);
+        let trimmed = trimmed.strip_prefix(".*").unwrap_or(trimmed);
+        match Self::as_automaton(trimmed, limits) {
+            Err(Error::Syntax(_)) if trimmed != pattern => Self::as_automaton(pattern, limits),
+            result => result,
         }
     }
 

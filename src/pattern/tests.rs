@@ -81,3 +81,15 @@ proptest! {
         }
     }
 }
+
+proptest! {
+    #[test]
+    fn wildcards_at_the_ends_change_no_result(
+        pattern in words(r".* .* .* . * a b ^ $ \ | ? + {2} ( ) [ ] (?x) (?s) # \b", 5),
+        text in words("a b . * # \n", 4),
+    ) {
+        let expected = regex::bytes::Regex::new(&pattern).ok().map(|it| it.is_match(text.as_bytes()));
+        let actual = Pattern::new(&pattern, Limits::MAX).ok().map(|it| it.is_match(text.as_bytes()));
+        prop_assert_eq!(actual, expected);
+    }
+}
