@@ -33,6 +33,15 @@ impl TagCatalog<'_> {
         self.narrow(measurement, matcher, count / 2).await
     }
 
+    /// Returns exactly the matching series of a measurement, in ascending order of position, if `matcher` is a
+    /// single pattern and the values of its tag have an index.
+    pub(crate) async fn exact_matches(&self, measurement: TermId, matcher: &TagMatcher) -> Option<Positions> {
+        match matcher {
+            TagMatcher::Matches { .. } => self.narrow(measurement, matcher, usize::MAX).await,
+            _ => None,
+        }
+    }
+
     /// Returns the series of a measurement that may match, in key order.
     pub(crate) async fn sorted_candidates(&self, name: &[u8], matcher: &TagMatcher) -> Vec<SeriesIndex> {
         let Some(measurement) = self.find_measurement(name) else { return Vec::new() };

@@ -18,6 +18,18 @@ use crate::shard::CacheView;
 /// Approximate cost in nanoseconds of checking whether a series has rows.
 const ROW_COUNT_NS: u64 = 20;
 
+/// Reading the tags of one key takes about as long as passing over this many series of an index.
+const TERMS_PER_KEY: usize = 16;
+
+/// Which of a term's series satisfy the filter.
+enum Selection {
+    /// There is no filter, or it tests only the term.
+    All,
+    /// These, in ascending order.
+    Listed(Vec<SeriesIndex>),
+    ByKey,
+}
+
 pub(super) struct CacheReader<'a> {
     query: &'a SchemaReader<'a>,
     cache: &'a CacheView,
@@ -67,22 +79,32 @@ impl<'a> CacheReader<'a> {
                 .add_series(&self.catalog.sorted_candidates(name, matcher).await, name, listing)
                 .await;
         }
-        if filter.is_some()
-            && self.query.value_prefixes.is_none()
-            && let Some(candidates) = self.catalog.candidates(measurement, matcher).await
-        {
-            return self.add_series(&candidates, name, listing).await;
+        let (all, mut selection) = (self.catalog.measurements(), Selection::All);
+        if filter.is_some() && self.query.value_prefixes.is_none() {
+            let count = all.borrow().series(measurement).len();
+            let exact = match request.kind {
+                // One series is enough.
+                SchemaQueryKind::Measurements => None,
+                _ => self.catalog.exact_matches(measurement, matcher).await,
+            };
+            selection = match exact {
+                Some(matches) if matches.len() > count / TERMS_PER_KEY => Selection::Listed(matches),
+                Some(matches) => return self.add_series(&matches, name, listing).await,
+                None => match self.catalog.candidates(measurement, matcher).await {
+                    Some(candidates) => return self.add_series(&candidates, name, listing).await,
+                    None => Selection::ByKey,
+                },
+            };
         }
-        let all = self.catalog.measurements();
         let is_added = match request.kind {
             SchemaQueryKind::Measurements => {
                 return self
-                    .find_match(all, measurement)
+                    .find_match(all, measurement, &selection)
                     .await
                     .map_or(Ok(()), |_| listing.add_measurement(name));
             }
-            SchemaQueryKind::Schema => self.add_schema(measurement, name, listing).await?,
-            _ => self.add_tag_values(measurement, name, listing).await?,
+            SchemaQueryKind::Schema => self.add_schema(measurement, name, &selection, listing).await?,
+            _ => self.add_tag_values(measurement, name, &selection, listing).await?,
         };
         if is_added {
             return Ok(());
@@ -93,12 +115,18 @@ impl<'a> CacheReader<'a> {
     }
 
     /// Returns false if the catalog has no index of the tag keys.
-    async fn add_schema(&self, measurement: TermId, name: &[u8], listing: &mut Listing<'_>) -> Result<bool> {
+    async fn add_schema(
+        &self,
+        measurement: TermId,
+        name: &[u8],
+        selection: &Selection,
+        listing: &mut Listing<'_>,
+    ) -> Result<bool> {
         let Some(terms) = self.catalog.index_by(measurement, Facet::TagKeys).await else { return Ok(false) };
         let (mut lists, mut has_series) =
             (TermCursor::new(&terms, ANY_PREFIX, self.query.yield_budget).await, false);
         while let Some((term, _)) = lists.next() {
-            if let Some(series) = self.find_match(&terms, term).await {
+            if let Some(series) = self.find_match(&terms, term, selection).await {
                 self.cache.with_key(series, |key| listing.add_series(key))?;
                 self.query.yield_budget.consume(OPEN_NS).await;
                 has_series = true;
@@ -115,6 +143,7 @@ impl<'a> CacheReader<'a> {
         &self,
         measurement: TermId,
         name: &[u8],
+        selection: &Selection,
         listing: &mut Listing<'_>,
     ) -> Result<bool> {
         let prefixes = self.query.value_prefixes.as_deref().unwrap_or(ANY_PREFIX);
@@ -130,7 +159,7 @@ impl<'a> CacheReader<'a> {
                 self.match_cost.charge(self.query.yield_budget, NAME_NS).await;
                 if !value.is_empty()
                     && self.query.may_list(key, value)
-                    && self.find_match(&terms, term).await.is_some()
+                    && self.find_match(&terms, term, selection).await.is_some()
                 {
                     listing.add_tag_value(name, at, value)?;
                     remaining -= 1;
@@ -141,21 +170,36 @@ impl<'a> CacheReader<'a> {
     }
 
     /// Returns a matching series of a term. It starts with the newest, which are the likeliest to have rows.
-    async fn find_match(&self, terms: &RefCell<TermIndex>, term: TermId) -> Option<SeriesIndex> {
+    async fn find_match(
+        &self,
+        terms: &RefCell<TermIndex>,
+        term: TermId,
+        selection: &Selection,
+    ) -> Option<SeriesIndex> {
         let count = terms.borrow().series(term).len();
         for at in (0..count).rev() {
             let series = terms.borrow().series(term)[at];
-            if self.is_match(series).await {
+            self.query.yield_budget.consume(ROW_COUNT_NS).await;
+            let is_match = match selection {
+                Selection::All => self.has_rows(series),
+                Selection::Listed(matches) => matches.binary_search(&series).is_ok() && self.has_rows(series),
+                Selection::ByKey => self.is_match(series).await,
+            };
+            if is_match {
                 return Some(series);
             }
         }
         None
     }
 
+    fn has_rows(&self, series: SeriesIndex) -> bool {
+        self.cache.row_count(series) > 0
+    }
+
     /// Returns whether a series has rows and satisfies the filter.
     async fn is_match(&self, series: SeriesIndex) -> bool {
         self.query.yield_budget.consume(ROW_COUNT_NS).await;
-        let has_rows = self.cache.row_count(series) > 0;
+        let has_rows = self.has_rows(series);
         if !has_rows || self.query.filter.is_none() {
             return has_rows;
         }
