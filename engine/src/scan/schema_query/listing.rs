@@ -43,6 +43,11 @@ pub(super) struct Listing<'a> {
     /// The most items of one group.
     pub limit: usize,
     groups: BTreeMap<Vec<u8>, Group>,
+    /// The number of items in each group.
+    item_counts: Vec<usize>,
+    /// The group that was looked up last. Items arrive group by group, and names share long prefixes.
+    recent_group: Option<Group>,
+    recent_name: Vec<u8>,
     /// One set for all groups, because most have only a few items.
     items: BTreeSet<Vec<u8>>,
     /// Takes the place of the items if series are selected in another order than that of their keys.
@@ -61,9 +66,9 @@ pub(super) enum Step {
     Stop,
 }
 
+#[derive(Clone, Copy)]
 struct Group {
     number: u32,
-    item_count: usize,
 }
 
 impl<'a> Listing<'a> {
@@ -79,8 +84,21 @@ impl<'a> Listing<'a> {
             }
             _ => {}
         }
-        let (groups, items, probe) = Default::default();
-        Ok(Self { request, tag_keys, limit, groups, items, top, probe, budget, reserved_bytes: 0 })
+        let (groups, item_counts, recent_group, recent_name, items, probe) = Default::default();
+        Ok(Self {
+            request,
+            tag_keys,
+            limit,
+            groups,
+            item_counts,
+            recent_group,
+            recent_name,
+            items,
+            top,
+            probe,
+            budget,
+            reserved_bytes: 0,
+        })
     }
 
     pub(super) fn texts(&self) -> impl ExactSizeIterator<Item = &[u8]> {
@@ -166,16 +184,26 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// Returns whether adding an item would change the result, and leaves the item in `probe`.
+    fn find_group(&mut self, name: &[u8]) -> Option<Group> {
+        if self.recent_group.is_none() || self.recent_name != name {
+            self.recent_group = self.groups.get(name).copied();
+            name.clone_into(&mut self.recent_name);
+        }
+        self.recent_group
+    }
+
+    /// Returns whether adding an item would change the result, and leaves the item in `probe` and its group in
+    /// `recent_group`.
     fn lacks(&mut self, group: &[u8], class: u32, text: &[u8]) -> bool {
-        let group = self.groups.get(group);
+        let group = self.find_group(group);
         self.probe.clear();
         self.probe.extend(group.map_or(self.groups.len() as u32, |group| group.number).to_be_bytes());
         self.probe.extend(class.to_be_bytes());
         self.probe.extend_from_slice(text);
         group.is_none_or(|group| {
-            !self.items.contains(&self.probe)
-                && (group.item_count < self.limit || group.items(&self.items).next_back() > Some(&self.probe))
+            (self.items.last() < Some(&self.probe) || !self.items.contains(&self.probe))
+                && (self.item_counts[group.number as usize] < self.limit
+                    || group.items(&self.items).next_back() > Some(&self.probe))
         })
     }
 
@@ -189,8 +217,10 @@ impl<'a> Listing<'a> {
             |item: &[u8]| (ITEM_BYTES + repeated(class_of(item)) + item.len() - HEADER_BYTES) as u64;
         let mut bytes = self.reserved_bytes + item_bytes(&self.probe);
         self.items.insert(self.probe.clone());
-        match self.groups.get_mut(name) {
-            Some(group) if group.item_count < self.limit => group.item_count += 1,
+        match self.recent_group {
+            Some(Group { number }) if self.item_counts[number as usize] < self.limit => {
+                self.item_counts[number as usize] += 1
+            }
             Some(group) => {
                 if let Some(last) = group.items(&self.items).next_back().cloned() {
                     self.items.remove(&last);
@@ -198,7 +228,8 @@ impl<'a> Listing<'a> {
                 }
             }
             None => {
-                self.groups.insert(name.to_vec(), Group { number: self.groups.len() as u32, item_count: 1 });
+                self.groups.insert(name.to_vec(), Group { number: self.groups.len() as u32 });
+                self.item_counts.push(1);
                 bytes += (ITEM_BYTES + name.len()) as u64;
             }
         }
@@ -292,11 +323,11 @@ impl Drop for Listing<'_> {
 
 impl Group {
     /// Returns the start and the exclusive end of the group's items.
-    fn bounds(&self) -> [[u8; GROUP_BYTES]; 2] {
+    fn bounds(self) -> [[u8; GROUP_BYTES]; 2] {
         [self.number, self.number + 1].map(u32::to_be_bytes)
     }
 
-    fn items<'a>(&self, all: &'a BTreeSet<Vec<u8>>) -> std::collections::btree_set::Range<'a, Vec<u8>> {
+    fn items(self, all: &BTreeSet<Vec<u8>>) -> std::collections::btree_set::Range<'_, Vec<u8>> {
         let [start, end] = self.bounds();
         all.range::<[u8], _>((Bound::Included(&start[..]), Bound::Excluded(&end[..])))
     }
