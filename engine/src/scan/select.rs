@@ -20,8 +20,28 @@ use crate::tsm::{FileMeasurement, TsmReader};
 /// tests every key, because one sequential scan of the keys is cheaper than that many lookups.
 const DENSE_DIVISOR: usize = 8;
 
-/// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter or
-/// many series match; the caller must then scan and test every key.
+/// This many lookups are too cheap to ask first how many series there are.
+const FEW_LOOKUPS: usize = 16;
+
+/// Returns whether reading all of a measurement's series or values is cheaper than that many `lookups`.
+pub(crate) async fn prefers_scan<D: Disk>(
+    reader: &TsmReader<D>,
+    measurement: &FileMeasurement,
+    lookups: usize,
+) -> Result<bool> {
+    Ok(lookups > FEW_LOOKUPS && reader.series_count_of(measurement).await? <= lookups)
+}
+
+fn comparison_count(filter: &TagFilter) -> usize {
+    match filter {
+        TagFilter::And(parts) | TagFilter::Or(parts) => parts.iter().map(comparison_count).sum(),
+        _ => 1,
+    }
+}
+
+/// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter, if
+/// it lists more values than there are series, or if many series match; the caller must then scan and test
+/// every key.
 pub(crate) async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
     measurement: &FileMeasurement,
@@ -29,6 +49,9 @@ pub(crate) async fn matching_positions<D: Disk>(
     yield_budget: &YieldBudget,
 ) -> Result<Option<Positions>> {
     let Some(filter) = filter else { return Ok(None) };
+    if prefers_scan(reader, measurement, comparison_count(filter)).await? {
+        return Ok(None);
+    }
     let evaluator = PostingsEvaluator { reader, measurement, all_positions: OnceCell::new(), yield_budget };
     let matching = evaluator.evaluate(filter).await?;
     let is_sparse =

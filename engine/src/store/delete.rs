@@ -34,7 +34,7 @@ use crate::data::{ShardId, ShardRef};
 use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
-use crate::scan::select::matching_positions;
+use crate::scan::select::all_matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
 
@@ -348,8 +348,9 @@ impl<D: Disk> Store<D> {
             if let Some(fields) = &predicate.fields {
                 return Ok(measurement.fields().any(|field| fields.contains(&field.name)));
             }
-            let matches = matching_positions(&reader, &measurement, filter, &self.0.yield_budget).await?;
-            if matches.is_none_or(|matches| !matches.is_empty()) {
+            let Some(filter) = filter else { return Ok(true) };
+            if !all_matching_positions(&reader, &measurement, filter, &self.0.yield_budget).await?.is_empty()
+            {
                 return Ok(true);
             }
         }

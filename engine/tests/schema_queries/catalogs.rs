@@ -252,3 +252,15 @@ fn page_of_a_cache_starts_at_its_first_measurement() -> Result<()> {
     assert!(fixture.count_yields(&page, 30)? < 30);
     Ok(())
 }
+
+#[test]
+fn long_list_is_not_looked_up_in_a_small_measurement() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    fixture.write(0, (0..6).map(|n| format!("m,host=h{}", 300 * n)), "v")?;
+    fixture.settle()?;
+    let any = Some(TagFilter::Or((0..1_000).filter_map(|n| equal("host", &format!("h{n}"))).collect()));
+    for kind in [Measurements, Series, hosts()] {
+        assert!(fixture.check(&request(kind, any.clone(), 0))? < 100);
+    }
+    Ok(())
+}

@@ -13,6 +13,7 @@ use crate::index::prefixes::ANY_PREFIX;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::scan::budget::Budget;
 use crate::scan::request::{SchemaQuery, SchemaQueryKind};
+use crate::scan::select::prefers_scan;
 use crate::scan::source::{AccessPattern, ShardFiles, ShardSources, Sources};
 use crate::task::YieldBudget;
 use crate::tsm::{Catalog, SchemaName};
@@ -238,11 +239,16 @@ impl<'a> SchemaReader<'a> {
         let (key, cost) = (listing.tag_keys[at], self.matcher.cost());
         for (file, measurement) in sources.files().filter(|(_, it)| it.tag_keys().any(|other| other == key)) {
             let mut remaining = listing.limit;
-            for prefix in self.exact_values.as_deref().unwrap_or(prefixes) {
+            let (mut prefixes, mut is_exact) =
+                (self.exact_values.as_deref().unwrap_or(prefixes), self.exact_values.is_some());
+            if prefers_scan(&file.reader, measurement, prefixes.len()).await? {
+                (prefixes, is_exact) = (ANY_PREFIX, false);
+            }
+            for prefix in prefixes {
                 let mut values = file.reader.tag_values_of(measurement, key).await?.starting_with(prefix);
                 while remaining > 0
                     && let Some(value) = values.next().await?
-                    && (self.exact_values.is_none() || value == prefix.as_slice())
+                    && (!is_exact || value == prefix.as_slice())
                 {
                     if self.may_list(key, value) {
                         listing.add_tag_value(&measurement.name, at, value)?;
