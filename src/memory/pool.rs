@@ -14,7 +14,7 @@
 //! outgrow their claims and block each other, the last to arrive goes on alone, or fails if the pool cannot
 //! be overcommitted that far.
 //!
-//! Requests that hold no memory yet start in FIFO order, after those that do.
+//! Requests that hold no memory yet start in FIFO order, after those that do. Only small ones may pass.
 //!
 //! A request that needs more than the pool's *allowance* first gets all of that, which only one request at a
 //! time can. It takes the rest from the node's [`Overdraft`].
@@ -60,7 +60,7 @@ struct Inner {
     oversized: Cell<u64>,
     /// Any claim fits while the other reservations hold at most this much.
     slack: u64,
-    /// The room that is left for others beside a *large* reservation: one that would leave them less.
+    /// The room that is left for others beside the *large* reservations: those that exceed this room.
     side_room: u64,
     /// The bytes in large reservations.
     large: Cell<u64>,
@@ -218,8 +218,8 @@ impl Pool {
     fn fits_beside_large(&self, others: u64, claim: u64) -> bool {
         let overdrawn = self.0.oversized.get().min(self.drawn_bytes());
         let total = others.saturating_sub(overdrawn).saturating_add(claim);
-        let large = self.0.large.get().min(self.0.allowance);
-        overdrawn > 0 && total <= self.0.limit || total.saturating_sub(large).max(claim) < self.0.side_room
+        let beside_large = others.saturating_sub(self.0.large.get()).saturating_add(claim);
+        overdrawn > 0 && total <= self.0.limit || beside_large < self.0.side_room
     }
 
     /// Replaces a reservation's `old` size with `new`.
@@ -228,9 +228,8 @@ impl Pool {
         let pool = &*self.0;
         pool.used.set(pool.used.get() - old + new);
         pool.peak.set(pool.peak.get().max(pool.used.get()));
-        let ordinary_max = pool.limit - pool.side_room;
-        if old.max(new) > ordinary_max {
-            let if_large = |size: u64| if size > ordinary_max { size } else { 0 };
+        if pool.side_room > 0 && old.max(new) > pool.side_room {
+            let if_large = |size: u64| if size > pool.side_room { size } else { 0 };
             pool.large.set(pool.large.get() - if_large(old) + if_large(new));
         }
         if old.max(new) > pool.allowance {
@@ -285,6 +284,20 @@ impl Pool {
     #[inline]
     fn has_waiters(&self) -> bool {
         !self.0.starting.borrow().is_empty() || !self.0.growing.borrow().is_empty()
+    }
+
+    /// Returns whether a claim may pass the waiters, because it fits beside the large reservations for which
+    /// all of them wait. Those may last as long as a slow upload.
+    #[cold]
+    fn may_pass_waiters(&self, claim: u64) -> bool {
+        let (side_room, large) = (self.0.side_room, self.0.large.get());
+        let waits_for_large = |need: &Need| {
+            let own = if need.held > side_room { need.held } else { 0 };
+            need.claim >= side_room && !self.fits(large - own, need.claim)
+        };
+        let queues = [&self.0.growing, &self.0.starting];
+        claim < side_room
+            && queues.iter().all(|queue| queue.borrow().iter().all(|(_, need)| waits_for_large(need)))
     }
 
     /// Returns whether the waiters that hold memory would block each other even if all other memory was free.
@@ -443,7 +456,8 @@ impl Reservation<Pool> {
     }
 
     fn order(&self, claim: u64) -> Order {
-        if self.bytes > 0 || claim <= SMALL_CLAIM_BYTES { Order::FirstFit } else { Order::Fifo }
+        let may_pass = || self.account.has_waiters() && self.account.may_pass_waiters(claim);
+        if self.bytes > 0 || claim <= SMALL_CLAIM_BYTES || may_pass() { Order::FirstFit } else { Order::Fifo }
     }
 
     async fn wait(&mut self, total: u64, claim: u64, order: Order) -> Result<()> {
@@ -570,6 +584,21 @@ mod tests {
             drop(first);
             assert!(block_on(waiting).is_ok());
         }
+    }
+
+    #[test]
+    fn small_writes_pass_large_ones_that_wait_for_each_other() {
+        const MIB: u64 = 1 << 20;
+        let timer: Timer = Rc::new(|| Box::pin(std::future::pending()));
+        let pool = Pool::for_requests("pool", 24 * MIB, 32 * MIB, Overdraft::default(), timer);
+        let (mut first, _second) = (pool.charge(12 * MIB), pool.charge(20 * MIB));
+        let mut waiting = Box::pin(first.grow_to(15 * MIB, 15 * MIB));
+        assert!(block_on(poll_once(&mut waiting)).is_none());
+        let mut starting = Box::pin(pool.reserve(20 * MIB));
+        assert!(block_on(poll_once(&mut starting)).is_none());
+        // A plain body claims its length, and a compressed one a quarter of the pool.
+        assert!(pool.empty().try_grow_to(300, 300) && pool.empty().try_grow_to(300, 6 * MIB));
+        assert!(!pool.empty().try_grow_to(300, 9 * MIB));
     }
 
     #[test]
