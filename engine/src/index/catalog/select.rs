@@ -33,8 +33,8 @@ impl TagCatalog<'_> {
         self.narrow(measurement, matcher, count / 2).await
     }
 
-    /// Returns exactly the matching series of a measurement, in ascending order of position, if `matcher` is a
-    /// single pattern and the values of its tag have an index.
+    /// Returns exactly the matching series of a measurement, in ascending order of position, if `matcher` is
+    /// a single pattern and the values of its tag have an index.
     pub(crate) async fn exact_matches(&self, measurement: TermId, matcher: &TagMatcher) -> Option<Positions> {
         match matcher {
             TagMatcher::Matches { .. } => self.narrow(measurement, matcher, usize::MAX).await,

@@ -192,8 +192,8 @@ impl<'a> Listing<'a> {
         self.recent_group
     }
 
-    /// Returns whether adding an item would change the result, and leaves the item in `probe` and its group in
-    /// `recent_group`.
+    /// Returns whether adding an item would change the result, and leaves the item in `probe` and its group
+    /// in `recent_group`.
     fn lacks(&mut self, group: &[u8], class: u32, text: &[u8]) -> bool {
         let group = self.find_group(group);
         self.probe.clear();
