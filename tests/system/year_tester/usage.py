@@ -56,12 +56,18 @@ class Meter:
             raise NotYet(f"{name}: {uncharged} bytes of the heap are in none of the pools {used}")
         return Usage(heap / 1024, uncharged / 1024, self.node.descriptors(), self.node.files())
 
-    def average(self, month: int) -> Usage:
-        return Usage(*map(mean, zip(*self.months[month], strict=True)))
+    def average(self, *months: int) -> Usage:
+        samples = [sample for month in months for sample in self.months[month]]
+        return Usage(*map(mean, zip(*samples, strict=True)))
 
     def growth(self) -> list[str]:
         """Describes what has grown since month 2, the first with a full retention period."""
         early, late = self.average(2)._asdict(), self.average(max(self.months))._asdict()
+        # The number of files varies by a tenth with the timing of snapshots, so it needs more samples.
+        months = sorted(month for month in self.months if month >= 2)
+        span = max(1, len(months) // 3)
+        early["files"] = self.average(*months[:span]).files
+        late["files"] = self.average(*months[-span:]).files
         # The whole heap must still stay within the ratio.
         filling_kib = min(FILLING_KIB, (GROWTH_MAX - 1) * self._idle_bytes / 1024)
         return [
