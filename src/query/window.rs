@@ -1,4 +1,8 @@
 //! `GROUP BY time` windows, with optional time zone support.
+//!
+//! Windows tile time: each instant is in exactly one, which reaches from one *boundary* to the next. A
+//! boundary is an instant at which the local clock shows a multiple of the length, plus the offset. If a
+//! window is longer than a clock change, a repeated or skipped time has the UTC offset from before it.
 
 use tidemark_calendar::arithmetic::from_local_ns;
 use tidemark_calendar::months::MonthWindows;
@@ -58,6 +62,39 @@ impl Interval {
         }
     }
 
+    /// Returns the bounds of the fixed window that contains `time`, on a clock with a constant UTC offset.
+    #[inline]
+    fn bounds(self, time: i64, utc_offset: i64) -> (i64, i64) {
+        let elapsed = match time.checked_sub(self.offset).and_then(|it| it.checked_add(utc_offset)) {
+            Some(shifted) => shifted.rem_euclid(self.every),
+            None => {
+                let shifted = i128::from(time) - i128::from(self.offset) + i128::from(utc_offset);
+                shifted.rem_euclid(self.every.into()) as i64
+            }
+        };
+        (time.saturating_sub(elapsed).max(MIN_TIME), time.saturating_add(self.every - elapsed))
+    }
+
+    /// Like [`bounds`](Self::bounds), for a window that is longer than the clock changes near `time`. Returns
+    /// `None` at the limits of time.
+    fn local_bounds(self, time: i64, zone: Zone) -> Option<(i64, i64)> {
+        let local = time.checked_add(zone.offset_at(time.div_euclid(SECOND)) * SECOND)?;
+        let (mut start, mut end) = self.bounds(local, 0);
+        let instant = |local: i64| match local {
+            MIN_TIME | i64::MAX => Some(local),
+            _ => from_local_ns(local, Some(zone)),
+        };
+        loop {
+            (start, end) = match (instant(start)?, instant(end)?) {
+                (first, _) if time < first => {
+                    self.bounds(start.checked_sub(1).filter(|it| *it > MIN_TIME)?, 0)
+                }
+                (_, next) if next <= time => self.bounds(Some(end).filter(|it| *it < MAX_TIME)?, 0),
+                bounds => return Some(bounds),
+            };
+        }
+    }
+
     /// Returns windows of length `every` with the same offset. They are these windows if the length is equal.
     pub fn with_length(self, every: i64) -> Self {
         if every == self.every { self } else { Self::fixed(every, self.offset) }
@@ -85,32 +122,27 @@ impl Windows {
             let (start, end) = calendar.bounds(time.min(MAX_TIME));
             return (start.max(MIN_TIME), end);
         }
-        let time = time.saturating_sub(offset);
+        let grid = Interval::fixed(every, offset);
+        let Some(zone) = self.zone else { return grid.bounds(time, 0) };
         let utc_offset = self.zone_offset(time);
-        let elapsed = (time.saturating_add(utc_offset)).rem_euclid(every);
-        let mut start = if MIN_TIME.saturating_add(elapsed) >= time { MIN_TIME } else { time - elapsed };
-        start = start.saturating_add(offset);
-        if self.zone.is_some() {
-            start = start.saturating_add(self.transition_shift(utc_offset, start, every));
+        let (start, end) = grid.bounds(time, utc_offset);
+        // No clock changes by more than a day, so an earlier change cannot move these bounds.
+        let mut changes = [start.saturating_sub(DAY), end].map(|it| self.zone_offset(it) - utc_offset);
+        changes.sort_by_key(|it| it.abs());
+        if every <= DAY && changes[1] == 0 {
+            return (start, end);
+        } else if every > DAY || every > changes[1].abs() {
+            return grid.local_bounds(time, zone).unwrap_or((start, end));
         }
-        let rest = every - elapsed;
-        let mut end = if MAX_TIME - rest <= time { MAX_TIME } else { time + rest };
-        end = end.saturating_add(offset);
-        if self.zone.is_some() {
-            end = end.saturating_add(self.transition_shift(utc_offset, end, every));
-        }
-        (start, end)
-    }
-
-    /// Like [`bounds`](Self::bounds), but periods of whole days always begin at the same local time.
-    /// InfluxDB's windows with an offset can be an hour off after a clock change.
-    pub(crate) fn period_at(&self, time: i64) -> (i64, i64) {
-        let on_local_clock = || {
-            self.interval.filter(|it| !it.is_calendar() && it.every % DAY == 0)?;
-            let (start, end) = Self { zone: None, ..*self }.bounds(time.checked_add(self.zone_offset(time))?);
-            from_local_ns(start, self.zone).zip(from_local_ns(end, self.zone))
+        // The window that contains the change has one boundary on each clock.
+        let start = match self.zone_offset(start) {
+            before if before == utc_offset => start,
+            before => grid.bounds(self.transition_between(start, time) - 1, before).0,
         };
-        on_local_clock().unwrap_or_else(|| self.bounds(time))
+        match self.zone_offset(end) {
+            after if after == utc_offset => (start, end),
+            after => (start, grid.bounds(self.transition_between(time, end) - 1, after).1),
+        }
     }
 
     #[inline]
@@ -174,28 +206,14 @@ impl Windows {
         self.zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)) * SECOND)
     }
 
-    /// Advances `start` to the next window in the query's direction, adjusting for time zone transitions.
-    /// `offset` holds the zone's UTC offset at `start` in nanoseconds, and is updated with it.
-    pub(crate) fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
-        let every = self.interval.map_or(0, |interval| interval.every);
-        *start = self.shift(*start, if ascending { 1 } else { -1 });
-        if self.zone.is_some() && self.calendar().is_none() {
-            let new_offset = self.zone_offset(start.saturating_sub(1));
-            if new_offset != *offset {
-                let shift = *offset - new_offset;
-                if shift.abs() < every {
-                    *start = start.saturating_add(shift);
-                }
-                *offset = new_offset;
-            }
+    /// Returns the start of the window that follows the one at `start` in the query's direction.
+    #[inline]
+    pub(crate) fn next_start(&self, start: i64, ascending: bool) -> i64 {
+        match (self.zone, ascending) {
+            (None, _) => self.shift(start, if ascending { 1 } else { -1 }),
+            (Some(_), true) => self.bounds(start).1,
+            (Some(_), false) => self.start_of(start.saturating_sub(1)),
         }
-    }
-
-    /// Returns the shift of a window boundary caused by a time zone transition, or 0 if the shift is at least
-    /// as long as the window.
-    fn transition_shift(&self, utc_offset: i64, boundary: i64, every: i64) -> i64 {
-        let shift = utc_offset - self.zone_offset(boundary);
-        if shift != 0 && shift.abs() < every { shift } else { 0 }
     }
 
     /// Returns the interval, unless the widths vary.
@@ -294,6 +312,54 @@ mod tests {
         let (start, end) = windows.bounds(day);
         assert_eq!(start, 954_662_400_000_000_000);
         assert_eq!(end - start, 23 * HOUR);
+    }
+
+    /// Walks through the windows around `middle`, and checks the times at both ends of each and inside it.
+    fn check_tiling(windows: Windows, middle: i64) {
+        let every = windows.interval.map_or(0, |it| it.every);
+        let reach = (3 * every).max(every.min(HOUR) * 30);
+        let mut start = windows.start_of(middle - reach);
+        while start < middle + reach {
+            let end = windows.next_start(start, true);
+            assert!(start < end && windows.next_start(end, false) == start, "{windows:?} at {start}");
+            for time in [start, start.midpoint(end), end - 1, middle.clamp(start, end - 1)] {
+                assert_eq!(windows.bounds(time), (start, end), "{windows:?} at {time}");
+            }
+            start = end;
+        }
+    }
+
+    #[test]
+    fn windows_tile_time_at_every_clock_change() {
+        let zones = "Europe/Berlin Europe/Dublin America/Havana America/St_Johns Australia/Lord_Howe \
+                     Pacific/Apia Pacific/Kwajalein Asia/Kathmandu Africa/Monrovia Antarctica/Troll";
+        let (minutes, mut count) = ([7, 30, 45, 60, 90, 120, 180, 1_380, 1_440, 1_500, 10_080], 0);
+        for zone in zones.split(' ').map(Zone::from_name) {
+            let plain = Windows { interval: None, zone, start: MIN_TIME, end: MAX_TIME };
+            let days = (-800..16_500).map(|day| day * DAY);
+            for day in days.filter(|day| plain.zone_offset(*day) != plain.zone_offset(day + DAY)) {
+                count += 1;
+                let offset = [0, 30, 150, 360, -20, 5_760][count % 6] * HOUR / 60;
+                let fixed = minutes.map(|it| it * HOUR / 60).map(|it| Interval::fixed(it, offset % it));
+                for interval in fixed.into_iter().chain([Interval::calendar(1, 0, offset)]).map(Some) {
+                    check_tiling(Windows { interval, ..plain }, plain.transition_between(day, day + DAY));
+                }
+            }
+        }
+        assert!(count > 300, "{count} clock changes");
+    }
+
+    #[test]
+    fn windows_contain_the_limits_of_time() {
+        for zone in [None, Zone::from_name("Asia/Tokyo"), Zone::from_name("America/New_York")] {
+            for (every, offset) in [(HOUR, 7), (DAY, -HOUR), (7 * DAY, 4 * DAY), (i64::MAX, 5)] {
+                let interval = Some(Interval::fixed(every, offset));
+                for time in [MIN_TIME, MIN_TIME + HOUR, MAX_TIME - HOUR, MAX_TIME] {
+                    let (start, end) = Windows { interval, zone, start: 0, end: 0 }.bounds(time);
+                    assert!((start..end).contains(&time), "{every}, {offset}, {zone:?} at {time}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -184,8 +184,7 @@ impl<'a, 'p> Counter<'a, 'p> {
         // Without an end, the last value would outweigh all others.
         while from < until && (next.is_some() || until <= MAX_TIME) {
             let (end, _) = self.open_window(from);
-            // At a clock change, a window may not contain the time that it was computed for.
-            let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);
+            let to = if end > from { end.min(until) } else { until };
             let nanoseconds = match &mut self.selected_time {
                 Some(selected) => selected.within(from..to, self.context).await?,
                 None => to.abs_diff(from),

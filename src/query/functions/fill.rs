@@ -56,9 +56,8 @@ pub(crate) struct WindowFiller<'a> {
     buckets_max: u64,
     /// False if `points` need no filling.
     pub has_gaps: bool,
-    /// The start of the next window, and the time zone's UTC offset at that time.
+    /// The start of the next window.
     next_start: i64,
-    utc_offset: i64,
     /// The start of the last window in the query's sort order.
     last_window_start: i64,
     /// The next row of `points`.
@@ -79,7 +78,6 @@ impl<'a> WindowFiller<'a> {
             buckets_max: 0,
             has_gaps: false,
             next_start: 0,
-            utc_offset: 0,
             last_window_start: 0,
             row: rows.start,
             rows,
@@ -121,8 +119,7 @@ impl<'a> WindowFiller<'a> {
                 return Ok(filler);
             }
         }
-        (filler.has_gaps, filler.last_window_start) = (true, end);
-        (filler.next_start, filler.utc_offset) = (expected, windows.zone_offset(expected));
+        (filler.has_gaps, filler.next_start, filler.last_window_start) = (true, expected, end);
         Ok(filler)
     }
 
@@ -200,7 +197,7 @@ impl<'a> WindowFiller<'a> {
                     out.push(expected, value);
                 }
             }
-            self.windows.step(&mut self.next_start, &mut self.utc_offset, self.ascending);
+            self.next_start = self.windows.next_start(expected, self.ascending);
         }
         context.consume_cpu_budget((out.times.len() - start) as u64 % YIELD_CHECK_ROWS * ROW_NS).await
     }

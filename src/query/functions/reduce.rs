@@ -81,8 +81,8 @@ pub(crate) struct Reducer {
     /// True if results use the window's start as their timestamp instead of the selected point's.
     uses_window_time: bool,
     input: FieldType,
-    /// The start of the window that `state` belongs to, and the time of its first row.
-    window: Option<(i64, i64)>,
+    /// The start of the window that `state` belongs to.
+    window: Option<i64>,
     state: State,
     /// For a fold, the direction of the results.
     fold_ascending: Option<bool>,
@@ -185,12 +185,9 @@ impl Reducer {
                 let entry = self.open.entry(window.0).and_modify(|state| self.open_bytes -= state.bytes());
                 entry.or_insert_with(|| self.state.clone())
             } else {
-                // Windows can overlap at a clock change. The results must still advance with the rows.
-                let advances =
-                    |(start, time)| window.0 != start && (window.0 > start) == (times[first] > time);
-                if self.window.is_none_or(advances) {
+                if self.window != Some(window.0) {
                     self.emit_window(context).await?;
-                    self.window = Some((window.0, times[first]));
+                    self.window = Some(window.0);
                 }
                 &mut self.state
             };
@@ -228,7 +225,7 @@ impl Reducer {
                 self.rng_state = self.seed | 1;
                 return Ok(());
             };
-            (self.window, self.state) = (Some((start, start)), state);
+            (self.window, self.state) = (Some(start), state);
             context.consume_cpu_budget(4 * RUN_NS).await?;
         }
     }
@@ -242,7 +239,7 @@ impl Reducer {
 
     /// Appends the results of the current window to `out`, and resets the state.
     async fn emit_window(&mut self, context: &QueryContext) -> Result<()> {
-        let Some(start) = self.window.take().map(|(start, _)| result_time(start)) else { return Ok(()) };
+        let Some(start) = self.window.take().map(result_time) else { return Ok(()) };
         let Self { function, state, out, .. } = self;
         out.reserve_step(context).await?;
         match (&mut *state, &*function) {

@@ -10,7 +10,7 @@ use tidemark_model::{FieldType, Value};
 use super::Points;
 use super::technical::TechnicalIndicator;
 use crate::rows;
-use crate::window::{Interval, MIN_TIME, Windows, result_time};
+use crate::window::{MIN_TIME, Windows, result_time};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Transform {
@@ -254,13 +254,8 @@ impl Transformer {
                 emit(out, points, |_, value| technical.next(value.to_float()))
             }
             Transform::PointTime => {
-                for (time, value) in points {
-                    let start = self.windows.start_of(time);
-                    // Windows can overlap at a clock change.
-                    if previous.is_none_or(|(last, _)| last != start && (last < start) == *ascending) {
-                        previous = Some((start, value));
-                        out.push(result_time(start), Some(Value::Integer(time)));
-                    }
+                for (time, _) in points {
+                    out.push(result_time(self.windows.start_of(time)), Some(Value::Integer(time)));
                 }
             }
             Transform::CountSketch => unreachable!("the caller counts sketches"),
@@ -291,22 +286,12 @@ impl Transformer {
                 continue;
             }
             let (from, to) = if self.ascending { (previous, point) } else { (point, previous) };
-            // A window at a clock change can overlap the next, so each point finds its own.
-            let (start, end) = self.window;
-            let is_inside = |it: Interval| {
-                (start..end).contains(&time) && (it.is_calendar() || end.wrapping_sub(start) == it.every)
-            };
-            let next = if self.windows.interval.is_none_or(is_inside) {
-                self.window
-            } else {
-                self.windows.bounds(time)
-            };
-            let (earlier, later) = if self.ascending { (self.window, next) } else { (next, self.window) };
-            if earlier.0 >= later.0 {
+            if !is_windowed || (self.window.0..self.window.1).contains(&time) {
                 sum += area(from, to);
                 continue;
             }
-            let end = self.windows.bounds(from.0).1.min(later.0).max(from.0).min(to.0);
+            let next = self.windows.bounds(time);
+            let end = if self.ascending { self.window.1 } else { next.1 };
             let share = end.wrapping_sub(from.0) as f64 / to.0.wrapping_sub(from.0) as f64;
             let boundary = (end, from.1 + (to.1 - from.1) * share);
             let (before, after) = (area(from, boundary), area(boundary, to));

@@ -91,7 +91,7 @@ impl BoundSelect {
         let periods = Windows { interval: Some(length), ..windows };
         let first = inner.windows.start_of(windows.start);
         if windows.start > MIN_TIME {
-            inner.widen((windows.start, windows.end), (periods.period_at(first).0.min(first), windows.end));
+            inner.widen((windows.start, windows.end), (periods.start_of(first).min(first), windows.end));
         }
         (inner, PartKind::RunningTotal { periods, first })
     }

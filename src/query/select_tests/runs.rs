@@ -113,7 +113,7 @@ fn short_series_reach_the_sink_together_unless_fill_makes_them_long() {
 }
 
 #[test]
-fn windows_that_overlap_at_a_clock_change_do_not_span_the_series_of_a_subquery() {
+fn repeated_hour_is_in_one_window_for_every_series_of_a_subquery() {
     let lines = (0..40).map(|host| format!("m,h={host:02} v=1 {}\n", 1_729_990_200 + host % 2 * 1_200));
     let mut source = source(String::from_iter(lines).trim_end(), "");
     let query = "SELECT count(v) FROM (SELECT cumulative_sum(v) AS v FROM m GROUP BY h) \
@@ -122,7 +122,7 @@ fn windows_that_overlap_at_a_clock_change_do_not_span_the_series_of_a_subquery()
         source.chunk_tag_sets_max = tag_sets;
         query_json(&source, query)
     });
-    assert!(expected.contains("values"), "{expected}");
+    assert!(expected.contains("[[1729987200,40]]"), "{expected}");
     assert_eq!(together, expected);
 }
 

@@ -120,8 +120,7 @@ impl<'a> CallState<'a> {
         // extra window.
         let range = Some(call.node.read_range())
             .filter(|range| *range != plan.read_range && !plan.has_subquery_copies());
-        // A run without tags has the series of a subquery that fold into one. They are pushed one by one,
-        // because where windows overlap, a row stays in the window of the row before it.
+        // A run without tags has the series of a subquery that fold into one.
         let has_tags = batch.run.as_ref().is_some_and(|run| run.width() > 0);
         for (series, mut rows) in batch.ranges().enumerate() {
             if series > 0 && has_tags {

@@ -74,7 +74,7 @@ impl PartReader<'_> {
             Transformer::new(Transform::CumulativeSum, periods, i64::MIN, true, values.field_type());
         let (mut row, mut period) = (0, None);
         while let Some(&time) = times.get(row) {
-            let (start, end) = periods.period_at(time);
+            let (start, end) = periods.bounds(time);
             if period.replace(start) != Some(start) {
                 sum.finish();
             }

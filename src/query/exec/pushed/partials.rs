@@ -7,6 +7,7 @@ use tidemark_engine::task::YieldBudget;
 
 use crate::context::QueryContext;
 use crate::error::Result;
+use crate::functions::steps::in_steps;
 use crate::plan::Plan;
 
 /// Estimated cost of finding a window, in nanoseconds.
@@ -30,8 +31,7 @@ pub(crate) struct MergedPartials {
 }
 
 impl MergedPartials {
-    /// Returns `None` if a time zone transition makes windows overlap, if a node has other rules for the
-    /// zone, or if a core found an invalid sketch.
+    /// Returns `None` if a node has other rules for the time zone, or if a core found an invalid sketch.
     pub(crate) async fn merge(
         plan: &Plan,
         calls: &[PartialCall],
@@ -64,9 +64,11 @@ impl MergedPartials {
         // If the windows are irregular: those of the cores, and the query's window for each of them.
         let mut subdivision = None;
         if plan.windows.is_irregular() && plan.windows.interval.is_some() {
-            let Some(starts) = enclosing_windows(plan, &merged.windows, context).await? else {
-                return Ok(None);
-            };
+            let mut starts = Vec::with_capacity(merged.windows.len());
+            in_steps(merged.windows.len(), 2 * WINDOW_NS, context, |rows| {
+                starts.extend(merged.windows[rows].iter().map(|time| plan.windows.start_of(*time)))
+            })
+            .await?;
             if starts != merged.windows {
                 if plan.windows.calendar().is_some() {
                     return Ok(None);
@@ -196,20 +198,4 @@ impl WindowFinder {
         self.expected_row = if self.ascending { row + 1 } else { row.saturating_sub(1) };
         Some(row)
     }
-}
-
-/// Returns the start of the query's window for each of `times`. Returns `None` unless those windows are
-/// disjoint and contain their times, because the windows of rows would then depend on the rows before them.
-async fn enclosing_windows(plan: &Plan, times: &[i64], context: &QueryContext) -> Result<Option<Vec<i64>>> {
-    let (mut starts, mut previous) = (Vec::with_capacity(times.len()), None);
-    for &time in times {
-        let (start, end) = plan.windows.bounds(time);
-        let overlaps = |other: (i64, i64)| other != (start, end) && other.0 < end && start < other.1;
-        if !(start..end).contains(&time) || previous.replace((start, end)).is_some_and(overlaps) {
-            return Ok(None);
-        }
-        starts.push(start);
-        context.consume_cpu_budget(2 * WINDOW_NS).await?;
-    }
-    Ok(Some(starts))
 }
