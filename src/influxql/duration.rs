@@ -17,6 +17,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, ParseError> {
             "{INVALID}: months are supported only in GROUP BY time(), as one unit like 18mo"
         )));
     }
+    if let Some(days) = text.strip_suffix('y').and_then(|years| years.parse::<u32>().ok()?.checked_mul(365)) {
+        return Err(ParseError::new(format!("{INVALID}: years differ in length, so write {days}d")));
+    }
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text),
