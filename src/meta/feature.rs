@@ -54,6 +54,8 @@ pub enum Feature {
     ListingPages,
     /// Regexes with a list of alternatives that is too long for an automaton.
     LongRegexLists,
+    /// Continuous queries with `time_weighted_sum`, or with the tolerance or condition of a counter.
+    MeterFunctions,
     /// TSM files of format 3.
     ExtendedFiles,
     /// The RPC that carries many scans or schema queries.
@@ -90,6 +92,7 @@ impl Feature {
             Self::CompressedBatches
             | Self::ListingPages
             | Self::LongRegexLists
+            | Self::MeterFunctions
             | Self::ExtendedFiles
             | Self::ReadBatches
             | Self::ShortageReports => 6,

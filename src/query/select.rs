@@ -8,8 +8,9 @@ use tidemark_influxql::ast::{Fill, SelectStatement};
 use tidemark_model::FieldType;
 
 use super::bind::bind;
-use super::compile::compile;
+use super::bind::types::Type;
 use super::compile::walk::statement_calls_any;
+use super::compile::{Dialect, Syntax, compile, compile_in};
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result, bail};
 use super::exec::PlanStream;
@@ -41,10 +42,16 @@ pub struct StatementContext {
 pub(crate) struct Annotations {
     time_name: String,
     advice: Vec<String>,
+    /// The columns of an INTO that are floats only because a subquery keeps the fraction of a quotient.
+    pub former_integers: Vec<usize>,
+    pub warning: Option<String>,
 }
 
 impl Annotations {
-    pub(crate) async fn send_advice(&self, sink: &mut dyn ResultSink) -> Result<()> {
+    pub(crate) async fn send_messages(&self, sink: &mut dyn ResultSink) -> Result<()> {
+        if let Some(text) = &self.warning {
+            sink.message("warning", text).await?;
+        }
         for text in &self.advice {
             sink.message("advice", text).await?;
         }
@@ -59,15 +66,20 @@ pub(crate) async fn prepare<D: DataSource>(
     context: &StatementContext,
 ) -> Result<(Plan, Annotations)> {
     context.query.yield_if_due().await?;
-    let compiled = compile(statement, context.now)?;
-    let runs_in_scans = |it: Function| it.is_scalar() && it.needs_level_5();
+    let mut compiled = compile(statement, context.now)?;
+    let runs_in_scans = |it: Function| it.is_scalar() && it.syntax() == Syntax::Level5;
     if !source.has_exact_sums() && statement_calls_any(statement, runs_in_scans) {
         bail!("CAST, coalesce, IS NULL and date_trunc work only once all nodes are upgraded");
     }
-    let bound = bind(Some(source), &compiled, &context.query, context.wants_advice).await?;
+    let bound = loop {
+        match bind(Some(source), &compiled, &context.query, context.wants_advice).await? {
+            Some(bound) => break bound,
+            None => compiled = compile_in(Dialect::Extended, statement, context.now)?,
+        }
+    };
     bound.type_error.map_or(Ok(()), Err)?;
     let support = ScanSupport {
-        is_extended: source.supports_extended_scans(),
+        has_extended_scans: source.supports_extended_scans(),
         has_exact_sums: source.has_exact_sums(),
     };
     let plan = plan(&bound.select, &context.query, support).await?;
@@ -79,7 +91,14 @@ pub(crate) async fn prepare<D: DataSource>(
     if context.wants_advice {
         advice.extend(Box::pin(advise_on_date_parts(&bound.select, &context.query)).await);
     }
-    Ok((plan, Annotations { time_name: compiled.time_name, advice }))
+    let (select, mut former_integers) = (&bound.select, Vec::new());
+    if select.is_written && select.dialect == Dialect::Extended && statement.subqueries().next().is_some() {
+        let was_integer = |at: &usize| {
+            select.fields[*at].kind == Type::Float && select.truncated_type(*at) == Type::Integer
+        };
+        former_integers.extend((0..select.names.len()).filter(was_integer));
+    }
+    Ok((plan, Annotations { time_name: compiled.time_name, advice, former_integers, warning: None }))
 }
 
 fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {
@@ -157,7 +176,7 @@ async fn execute<D: DataSource>(
         context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64 + ENCODED_SERIES_NS * series).await?;
         next = next_batch().await;
     }
-    annotations.send_advice(sink).await?;
+    annotations.send_messages(sink).await?;
     Ok(true)
 }
 

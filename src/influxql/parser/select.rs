@@ -326,7 +326,7 @@ fn reject_conditions(expr: &Expr, position: Position) -> Result<()> {
     )))
 }
 
-/// Returns the first comparison or logical operator outside CASE and CAST.
+/// Returns the first comparison or logical operator outside CASE, CAST and the arguments that select steps.
 fn condition_operator(expr: &Expr) -> Option<BinaryOp> {
     match expr {
         Expr::Binary(binary) if binary.op.is_condition() => Some(binary.op),
@@ -334,6 +334,9 @@ fn condition_operator(expr: &Expr) -> Option<BinaryOp> {
             condition_operator(&binary.left).or_else(|| condition_operator(&binary.right))
         }
         Expr::Paren(inner) => condition_operator(inner),
+        Expr::Call(call) if call.name == "increase" || call.name == "rate" => {
+            condition_operator(call.args.first()?)
+        }
         Expr::Call(call) if call.name != CASE && call.name != CAST => {
             call.args.iter().find_map(condition_operator)
         }

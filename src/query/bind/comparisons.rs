@@ -8,6 +8,7 @@ use tidemark_influxql::quote_string;
 use super::scope::Scope;
 use super::tree::{Node, Typed};
 use super::types::{Type, Types};
+use crate::compile::Syntax;
 use crate::compile::date_part::part_of;
 use crate::compile::walk::{as_name, references};
 use crate::error::Result;
@@ -23,8 +24,8 @@ enum Compared {
 }
 
 impl Scope<'_> {
-    pub(super) fn report(&self, message: String, in_extension: bool) {
-        if in_extension { self.reject(message) } else { self.advise(message) }
+    pub(super) fn report(&self, message: String, is_strict: bool) {
+        if is_strict { self.reject(message) } else { self.advise(message) }
     }
 
     /// Checks a comparison, `AND` or `OR`. A lookup that fails counts as one that finds nothing new.
@@ -33,7 +34,7 @@ impl Scope<'_> {
         written: &Binary,
         bound: &Typed,
         member: Option<usize>,
-        in_extension: bool,
+        is_strict: bool,
     ) {
         let mut compared = [0, 1].map(|at| compared_types(&bound.args[at]));
         let (mut stored, problem) = (compared, mismatch(written, compared));
@@ -46,7 +47,7 @@ impl Scope<'_> {
             if read == Type::Tag.into() && cast.is_some_and(Type::is_field) && !self.reads_subquery() {
                 if !self.types_elsewhere(name, member).await.is_ok_and(Types::has_field) {
                     let message = format!("{var} can never match: {name} is a tag, which no cast converts");
-                    return self.report_on_tag(written, message, in_extension);
+                    return self.report_on_tag(written, message, is_strict);
                 }
             } else if problem.is_some() && compared[at].has_field() {
                 let elsewhere = self.types_elsewhere(name, member).await.unwrap_or_default();
@@ -57,28 +58,28 @@ impl Scope<'_> {
         }
         let field = bound.args.iter().find(|it| it.kind.is_field() && it.find(reads_values).next().is_some());
         let Some(problem) = problem else {
-            self.matched_fields.extend(field.filter(|_| in_extension && written.op.is_comparison()).cloned());
+            self.matched_fields.extend(field.filter(|_| is_strict && written.op.is_comparison()).cloned());
             return self.check_quotes(written, bound, member).await;
         };
         let shown = format!("{} {} {}", shown(&written.left), written.op.symbol(), shown(&written.right));
         let message = format!("{shown} can never match: {problem}");
         if mismatch(written, stored).is_none() {
             let fix = "the name has several types, so add a cast such as ::string or ::tag";
-            self.report(format!("{shown} can never match: {fix}"), in_extension);
+            self.report(format!("{shown} can never match: {fix}"), is_strict);
         } else if mismatch(written, compared).is_none() {
             self.advise(format!("{shown} matches only a type that the name has at other times"));
-        } else if let Some(field) = field.filter(|_| in_extension) {
+        } else if let Some(field) = field.filter(|_| is_strict) {
             self.mismatches.push(Mismatch(Compared::Field(field.clone()), message));
         } else {
-            self.report_on_tag(written, message, in_extension);
+            self.report_on_tag(written, message, is_strict);
         }
     }
 
-    fn report_on_tag(&mut self, written: &Binary, message: String, in_extension: bool) {
-        let compared = name_and_operand(written).filter(|_| in_extension);
+    fn report_on_tag(&mut self, written: &Binary, message: String, is_strict: bool) {
+        let compared = name_and_operand(written).filter(|_| is_strict);
         match compared.and_then(|(var, operand)| Some(Compared::Tag(var.name.clone(), tag_value(operand)?))) {
             Some(tag) => self.mismatches.push(Mismatch(tag, message)),
-            None => self.report(message, in_extension),
+            None => self.report(message, is_strict),
         }
     }
 
@@ -279,8 +280,8 @@ fn mismatch(written: &Binary, [left, right]: [Types; 2]) -> Option<String> {
     }
 }
 
-/// Returns whether an operator comes from `IN`, or has a `CASE` or `date_part` as an operand.
-pub(super) fn is_extension(binary: &Binary) -> bool {
-    let is_call = |side| Function::of(side).is_some_and(|it| it.0.is_extension());
+/// Returns whether InfluxDB lacks an operator's list or one of its operands, so that a mistake is an error.
+pub(super) fn has_extended_operand(binary: &Binary) -> bool {
+    let is_call = |side| Function::of(side).is_some_and(|it| it.0.syntax() > Syntax::InfluxQl);
     binary.is_list_item() || is_call(&binary.left) || is_call(&binary.right)
 }

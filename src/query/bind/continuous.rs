@@ -5,8 +5,8 @@ use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement};
 use tidemark_influxql::duration::DAY;
 
 use super::select::bind;
-use crate::compile::compile;
 use crate::compile::walk::{find_map, has_period, statement_calls_any, statement_has};
+use crate::compile::{Syntax, compile};
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
@@ -29,8 +29,14 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
              apply them when you query it"
         );
     }
+    if statement_calls_any(statement, |it| it == Function::Lag) {
+        bail!(
+            "a continuous query cannot use lag(), because each run has its own first row; apply it when you \
+             query the results"
+        );
+    }
     let is_new_syntax = has_new_syntax(statement);
-    if !is_new_syntax && !statement_calls_any(statement, Function::is_extension) {
+    if Syntax::of(statement) == Syntax::InfluxQl {
         return Ok(None);
     }
     // Without a schema, the binder waits for nothing.
@@ -60,7 +66,7 @@ pub async fn check_stored_types(
     let Ok(select) = compile(&SelectStatement { condition, ..statement.clone() }, now) else { return Ok(()) };
     // An unavailable shard is no reason to refuse the query.
     let bound = bind(Some(source), &select, &QueryContext::new(limits), false).await;
-    bound.ok().and_then(|it| it.type_error).map_or(Ok(()), Err)
+    bound.ok().flatten().and_then(|it| it.type_error).map_or(Ok(()), Err)
 }
 
 fn has_list(statement: &SelectStatement) -> bool {
@@ -71,6 +77,7 @@ fn has_list(statement: &SelectStatement) -> bool {
 
 fn has_new_syntax(statement: &SelectStatement) -> bool {
     statement.has_extended_clauses()
+        || Syntax::of(statement) == Syntax::Level6
         || statement_calls_any(statement, |it| {
             matches!(it, Function::Case | Function::Cast | Function::IsNull)
         })

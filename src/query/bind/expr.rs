@@ -4,16 +4,18 @@ use tidemark_engine::scan::filter::case_type;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, VarRef, balanced_tree};
 
 use super::catalog::Pending;
-use super::comparisons::is_extension;
+use super::comparisons::has_extended_operand;
 use super::names::{Reference, Role};
+use super::numbers::{exact_type, is_bitwise, truncated_type, without_nan};
 use super::scan_filter::split_condition;
-use super::scope::Scope;
+use super::scope::{Scope, Source};
 use super::tree::{LocalPart, Node, Relation, Typed};
 use super::types::Type;
 use crate::compile::constants::TimeContext;
 use crate::compile::date_part::part_of;
 use crate::compile::nested::period_of;
 use crate::compile::walk::has_aggregate;
+use crate::compile::{Dialect, Syntax, is_literal};
 use crate::error::{QueryError, Result, bail};
 use crate::functions::table::{Class, Function};
 use crate::tag_filter::BoundRegex;
@@ -31,22 +33,22 @@ pub(super) struct Position {
     pub reads_earlier_points: bool,
     /// Whether it is inside an [expression](Self::in_expression) at any depth.
     pub is_operand: bool,
-    /// Whether it is inside a clause that InfluxDB lacks, where a comparison that can never match is an
-    /// error.
-    pub in_extension: bool,
+    /// Whether it is inside an expression that InfluxDB lacks, where a comparison that can never match is an
+    /// error. Elsewhere it only gets advice, in either dialect.
+    pub is_strict: bool,
     /// Whether it is only compared, so that its own type does not matter.
     pub is_compared: bool,
 }
 
 impl Position {
     pub(super) fn new(role: Role) -> Self {
-        let in_extension = role == Role::Having;
+        let is_strict = role == Role::Having;
         Self {
             role,
             member: None,
             reads_earlier_points: false,
             is_operand: false,
-            in_extension,
+            is_strict,
             is_compared: false,
         }
     }
@@ -54,7 +56,7 @@ impl Position {
     /// Returns the position inside `CASE` or a similar function, a computed argument or a computed tag.
     pub(super) fn in_expression(self) -> Self {
         let role = if matches!(self.role, Role::Where | Role::Having) { self.role } else { Role::Operand };
-        Self { role, is_operand: true, in_extension: true, is_compared: false, ..self }
+        Self { role, is_operand: true, is_strict: true, is_compared: false, ..self }
     }
 }
 
@@ -64,7 +66,7 @@ impl Scope<'_> {
         match expr {
             Expr::Paren(inner) => self.bind_expr(inner, at),
             Expr::VarRef(var) if at.role == Role::Where && var.is_time() => leaf(Node::Time, Type::Integer),
-            Expr::VarRef(var) if at.in_extension && var.name == "time" => leaf(Node::Time, Type::Integer),
+            Expr::VarRef(var) if var.name == "time" && self.reads_time(at) => leaf(Node::Time, Type::Integer),
             Expr::VarRef(var) => Box::pin(self.bind_reference(var, at)),
             Expr::Binary(binary) => match binary.right {
                 Expr::Months(months) => Box::pin(self.bind_months(binary, months, at)),
@@ -85,10 +87,17 @@ impl Scope<'_> {
         }
     }
 
+    /// Returns whether `time` is a value, rather than a field that no point has.
+    fn reads_time(&self, at: Position) -> bool {
+        self.dialect == Dialect::Extended && !matches!(at.role, Role::Argument(_))
+    }
+
     async fn bind_reference(&mut self, written: &VarRef, at: Position) -> Result<Typed> {
         let Position { role, member, reads_earlier_points, .. } = at;
         if role == Role::Having {
             return self.bind_result(written);
+        } else if self.is_ranking_rows {
+            return self.bind_ranked_column(written);
         }
         let name = self.unqualified(&written.name);
         if at.is_operand && role != Role::Where && self.is_never_returned(name, true) {
@@ -112,18 +121,25 @@ impl Scope<'_> {
     }
 
     async fn bind_binary(&mut self, expr: &Expr, binary: &Binary, mut at: Position) -> Result<Typed> {
-        at.in_extension |= is_extension(binary);
+        at.is_strict |= has_extended_operand(binary);
         at.is_compared |= binary.op.is_condition();
         let (mut left, mut right) =
             (self.bind_expr(&binary.left, at).await?, self.bind_expr(&binary.right, at).await?);
-        if at.in_extension && (self.is_time(&left) || self.is_time(&right)) {
+        if at.is_strict && (self.is_time(&left) || self.is_time(&right)) {
             self.read_as_time(&mut left).and(self.read_as_time(&mut right))?;
+        }
+        if self.dialect == Dialect::Extended && is_bitwise(binary.op) {
+            let sources = Vec::from_iter(self.sources.iter().map(Source::relation));
+            [left, right] = [left, right].map(|it| match (it.kind, truncated_type(&it, &sources)) {
+                (Type::Float, Type::Integer) => Typed::cast(it, Type::Integer),
+                _ => it,
+            });
         }
         let mut bound = Typed::binary(binary.op, left, right);
         self.check_excluded_items(binary);
         if binary.op.is_condition() {
-            if at.in_extension || self.wants_advice() {
-                Box::pin(self.check_condition(binary, &bound, at.member, at.in_extension)).await;
+            if at.is_strict || self.wants_advice() {
+                Box::pin(self.check_condition(binary, &bound, at.member, at.is_strict)).await;
             }
             return Ok(bound);
         }
@@ -131,8 +147,8 @@ impl Scope<'_> {
             Ok(kind) => bound.kind = kind,
             Err(problem) => {
                 let message = format!("type error: {}: {problem}", with_types(expr, &bound));
-                match at.is_compared || at.in_extension {
-                    true => self.report(message, at.in_extension),
+                match at.is_compared || at.is_strict {
+                    true => self.report(message, at.is_strict),
                     false => _ = self.operator_error.get_or_insert(QueryError::statement(message)),
                 }
                 bound.kind = Type::Unknown;
@@ -143,7 +159,9 @@ impl Scope<'_> {
 
     async fn bind_call(&mut self, expr: &Expr, mut at: Position) -> Result<Typed> {
         let Some((function, written)) = Function::of(expr) else { bail!("unsupported expression: {expr}") };
-        if at.role == Role::Having && (!function.is_scalar() || function == Function::DatePart) {
+        if at.role == Role::Having
+            && (!function.is_scalar() || matches!(function, Function::DatePart | Function::Lag))
+        {
             let hidden = self.bind_expr(expr, Position { role: Role::Selected, ..at }).await?;
             return Ok(self.hidden_output(hidden));
         }
@@ -158,7 +176,11 @@ impl Scope<'_> {
         }
         let mut args = Vec::with_capacity(written.len());
         if !function.is_scalar() {
-            at.member = if has_aggregate(&written[0]) { None } else { self.member_of_call(expr)? };
+            at.member = if has_aggregate(&written[0]) || self.is_ranking_rows {
+                None
+            } else {
+                self.member_of_call(expr)?
+            };
             (at.role, at.reads_earlier_points) =
                 (Role::Selected, self.select.reads_earlier_points_for(function));
             args.push(self.bind_input(function, &written[0], at).await?);
@@ -168,7 +190,18 @@ impl Scope<'_> {
             return Ok(Typed::call(function, args));
         }
         for argument in &written[args.len()..] {
-            args.push(self.bind_expr(argument, at).await?);
+            if !matches!(function, Function::Increase | Function::Rate) || is_literal(argument) {
+                args.push(self.bind_expr(argument, at).await?);
+                continue;
+            }
+            let condition = self.bind_expr(argument, at.in_expression()).await?;
+            if !matches!(condition.kind, Type::Boolean | Type::Unknown) {
+                bail!("invalid condition expression: {argument}");
+            }
+            args.push(condition);
+        }
+        if function == Function::Integral && self.select.schedules_integrals && !self.is_ranking_rows {
+            return Ok(Typed::call(Function::ScheduledIntegral, args));
         }
         if function == Function::Case {
             let kind = type_of_case(written, &args).map_err(|error| self.reject_with(error));
@@ -180,14 +213,19 @@ impl Scope<'_> {
     /// Binds the first argument of a function that is not scalar.
     async fn bind_input(&mut self, function: Function, written: &Expr, at: Position) -> Result<Typed> {
         let mut input = match written {
-            Expr::VarRef(var) if at.in_extension && var.name == "time" => {
+            Expr::VarRef(var) if at.is_strict && var.name == "time" => {
                 bail!("time is not a field; for the time of a point, write time_of(last(field))")
             }
             Expr::VarRef(_) => {
                 self.bind_expr(written, Position { role: Role::Argument(function), ..at }).await?
             }
             _ if has_aggregate(written) => self.bind_expr(written, at).await?,
-            _ => only_with_fields(self.bind_expr(written, at.in_expression()).await?)?,
+            _ => {
+                let argument = self.bind_expr(written, at.in_expression()).await?;
+                let reads_results =
+                    matches!(&self.sources[..], [Source::Subquery(inner, _)] if !inner.returns_points());
+                without_nan(only_with_fields(argument, reads_results || self.is_ranking_rows)?)
+            }
         };
         input.kind = exact_type(&input);
         if input.kind != Type::Unknown && !Role::Argument(function).accepts(input.kind) {
@@ -198,7 +236,7 @@ impl Scope<'_> {
 
     /// Handles an argument that is a tag, or has a type that the function does not accept.
     async fn check_argument(&mut self, function: Function, written: &Expr, input: &mut Typed) -> Result<()> {
-        if function.is_extension() || !self.select.date_parts.is_empty() {
+        if function.syntax() > Syntax::InfluxQl || !self.select.date_parts.is_empty() {
             self.reject(format!("the argument {written} has the unsupported type {}", input.kind.name()));
         }
         let has_values = input.columns().any(|column| column.kind != Type::Unknown);
@@ -247,9 +285,9 @@ fn is_present(column: &Typed) -> Typed {
     Typed::binary(BinaryOp::Equal, column.clone(), column.clone())
 }
 
-/// Makes a function's argument null in the rows without any of its fields, so that its values do not depend
-/// on what else is selected.
-fn only_with_fields(mut argument: Typed) -> Result<Typed> {
+/// Makes a function's argument null for the points without any of its fields, so that its values do not depend
+/// on what else is selected. The results of a subquery all count, including its empty windows.
+fn only_with_fields(mut argument: Typed, reads_results: bool) -> Result<Typed> {
     let mut fields = Vec::new();
     for field in argument.find(|it| it.as_column().is_some()).filter(|it| it.kind != Type::Tag) {
         if fields.len() <= ARGUMENT_FIELDS_MAX && !fields.contains(&field) {
@@ -262,13 +300,16 @@ fn only_with_fields(mut argument: Typed) -> Result<Typed> {
         bail!("an expression in a function must use 1 to {ARGUMENT_FIELDS_MAX} fields");
     };
     argument.kind = exact_type(&argument);
-    Ok(if argument.propagates_nulls() { argument } else { Typed::call(Function::Case, vec![any, argument]) })
+    Ok(if reads_results || argument.propagates_nulls() {
+        argument
+    } else {
+        Typed::call(Function::Case, vec![any, argument])
+    })
 }
 
 /// Returns the result type of an arithmetic operator, or InfluxDB's description of the problem.
 fn arithmetic_type(op: BinaryOp, left: &Typed, right: &Typed, is_compared: bool) -> Result<Type> {
-    let (is_bitwise, symbol) =
-        (matches!(op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor), op.symbol());
+    let (is_bitwise, symbol) = (is_bitwise(op), op.symbol());
     let literal =
         [left, right].into_iter().find(|it| matches!(it.node, Node::Integer(_) | Node::Unsigned(_)));
     match (left.kind.min(right.kind), left.kind.max(right.kind)) {
@@ -337,16 +378,4 @@ pub(super) fn common_type<'a>(
         }
         _ => Ok(result),
     }
-}
-
-/// Returns the type of the values, which are floats for some expressions that InfluxDB calls integers.
-pub(super) fn exact_type(expr: &Typed) -> Type {
-    let has_float = || expr.args.iter().any(|it| exact_type(it) == Type::Float);
-    let is_float = match expr.node {
-        _ if !matches!(expr.kind, Type::Integer | Type::Unsigned) => false,
-        Node::Binary(op) => (op == BinaryOp::Divide && expr.kind == Type::Integer) || has_float(),
-        Node::Call(function) => function == Function::Pow || (function.class() == Class::Math && has_float()),
-        _ => false,
-    };
-    if is_float { Type::Float } else { expr.kind }
 }

@@ -10,9 +10,10 @@ use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, Fill, VarRef};
 
 use super::scan_filter::row_filter;
 use super::scope::{Scope, Source};
-use super::tree::Typed;
+use super::tree::{InputColumn, SeriesKey, Typed};
 use super::types::Type;
-use crate::compile::walk::{calls_any, is_newer_value, outermost_calls, references};
+use crate::compile::walk::{calls_any, outermost_calls, references};
+use crate::compile::{Dialect, Syntax};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
 
@@ -47,6 +48,10 @@ impl Scope<'_> {
         let columns = fields.iter().map(|field| &field.expr).filter(|it| !references(it).iter().all(is_tag));
         let columns = Vec::from_iter(columns);
         if can_join && self.is_join(&columns) {
+            if self.dialect == Dialect::InfluxQl && self.outer.is_some() {
+                self.binder.has_wrong_dialect.set(true);
+            }
+            self.dialect = Dialect::Extended;
             select.check_combined_columns()?;
             return Box::pin(self.check_qualifiers()).await;
         }
@@ -122,8 +127,32 @@ impl Scope<'_> {
             accepts |= matches!(it, Expr::Binary(it) if matches!(it.op, BitAnd | BitOr | BitXor))
         });
         accepts
-            && !calls_any(column, |function| function.is_extension() && function != Function::DatePart)
-            && !is_newer_value(column)
+            && !calls_any(column, |function| function.is_counter() || function == Function::Case)
+            && Syntax::of_value(column) <= Syntax::Level4
+    }
+
+    /// If the query computes with several members, marks the columns as [repeated](InputColumn::is_repeated).
+    /// The `total` of one member is exempt, because it would count each repetition.
+    pub(super) fn mark_repeated(&mut self, having: Option<&Typed>, keys: &mut [(SeriesKey<Typed>, bool)]) {
+        let mut keys = Vec::from_iter(keys.iter_mut().filter_map(|key| match &mut key.0 {
+            SeriesKey::Value(value) => Some(value),
+            _ => None,
+        }));
+        let compared = having.iter().flat_map(|it| it.outputs()).map(|at| &self.fields[at]);
+        let mut columns = self.fields.iter().chain(keys.iter().map(|it| &**it));
+        if !has_several_members(compared) && !columns.any(|it| has_several_members([it])) {
+            return;
+        }
+        for column in self.fields.iter_mut().chain(keys.drain(..)) {
+            column.replace(&mut |it| match it.as_column() {
+                Some(column) => {
+                    let mut column = InputColumn::clone(column);
+                    column.is_repeated = true;
+                    Some(Typed { kind: it.kind, ..Typed::column(column) })
+                }
+                None => is_total_of_one_member(it).then(|| it.clone()),
+            });
+        }
     }
 
     /// Splits a name that is not stored into a member and the rest. The longest measurement name wins.
@@ -231,4 +260,15 @@ impl Scope<'_> {
         }
         Ok(())
     }
+}
+
+fn is_total_of_one_member(expr: &Typed) -> bool {
+    expr.function() == Some(Function::Total) && !has_several_members(&expr.args)
+}
+
+fn has_several_members<'a>(exprs: impl IntoIterator<Item = &'a Typed>) -> bool {
+    let is_leaf = |it: &Typed| it.as_column().is_some() || is_total_of_one_member(it);
+    let mut members =
+        exprs.into_iter().flat_map(|it| it.find(is_leaf)).filter_map(|it| it.as_column()?.member);
+    members.next().is_some_and(|first| members.any(|it| it != first))
 }

@@ -6,7 +6,8 @@
 //! - [`expr`] binds expressions and checks their [`types`]. [`comparisons`] finds those that can never match.
 //! - [`wildcards`] and [`join`] prepare the select list, and [`results`] binds HAVING and ORDER BY.
 //! - [`scalars`] binds casts and functions of time, and [`series`] computed tags and SORDER BY.
-//! - [`advice`] explains the mistakes that InfluxDB's clauses must accept.
+//! - [`numbers`] has the rules for quotients and NaN, in which the dialects differ.
+//! - [`advice`] explains the mistakes that InfluxDB's clauses must accept, and [`quirks`] misleading results.
 //!
 //! No later stage reads a schema to interpret a name. A column keeps its name only as the key for storage.
 
@@ -18,6 +19,8 @@ mod expr;
 mod from_list;
 mod join;
 mod names;
+mod numbers;
+mod quirks;
 mod results;
 mod scalars;
 pub(crate) mod scan_filter;

@@ -14,7 +14,7 @@ use tidemark_influxql::quote_ident;
 use super::scope::{Scope, Source};
 use super::tree::{InputColumn, Typed};
 use super::types::{Type, Types};
-use crate::compile::CompiledSource;
+use crate::compile::{CompiledSource, Dialect};
 use crate::error::{QueryError, Result, bail};
 use crate::functions::table::Function;
 
@@ -101,10 +101,7 @@ impl Scope<'_> {
             _ => kind,
         };
         // InfluxDB's type check overlooks that `::field` excludes a tag. Extensions must see a null field.
-        if kind == Type::Unknown
-            && in_range.has_tag()
-            && !self.levels().any(|it| it.is_combined() || it.select.is_extended)
-        {
+        if kind == Type::Unknown && in_range.has_tag() && self.dialect == Dialect::InfluxQl {
             kind = Type::Tag;
         }
         let column = self.column(reference, read, |it| read.is_field() && it.types(name).has_field())?;

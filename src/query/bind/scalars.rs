@@ -3,8 +3,9 @@
 use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, VarRef};
 
-use super::expr::{Position, common_type, exact_type};
+use super::expr::{Position, common_type};
 use super::names::Role;
+use super::numbers::{exact_type, without_nan};
 use super::scope::Scope;
 use super::tree::{Node, Typed};
 use super::types::Type;
@@ -33,6 +34,11 @@ impl Scope<'_> {
                 self.bind_calendar_call(function, time, text(unit), at).await
             }
             (Function::Cast, [value, Expr::String(kind)]) => self.bind_cast(value, kind, at).await,
+            (Function::Lag, [value]) => {
+                let value = self.bind_expr(value, at).await?;
+                let kind = exact_type(&value);
+                Ok(Typed::call(function, vec![without_nan(Typed { kind, ..value })]))
+            }
             _ => {
                 let mut bound = Vec::with_capacity(args.len());
                 for argument in args {
@@ -49,8 +55,7 @@ impl Scope<'_> {
 
     /// A field that has changed its type is converted from each of them.
     async fn bind_cast(&mut self, value: &Expr, name: &str, at: Position) -> Result<Typed> {
-        let kind = Type::named(name);
-        let cast = |value| Typed { kind, ..Typed::call(Function::Cast, vec![value, text(name)]) };
+        let cast = |value| Typed::cast(value, Type::named(name));
         let field =
             as_name(value).filter(|it| at.role == Role::Operand && Type::of_cast(it.data_type).is_none());
         let stored = field.map(|it| self.types(self.unqualified(&it.name), at.member).distinct_fields());
@@ -108,6 +113,7 @@ impl Scope<'_> {
     pub(super) fn is_time(&self, bound: &Typed) -> bool {
         match bound.node {
             Node::Output(at) => self.is_time(&self.fields[at]),
+            Node::Call(Function::Lag) => self.is_time(&bound.args[0]),
             Node::Time | Node::Call(Function::TimeOf | Function::DateTrunc | Function::AddMonths) => true,
             _ => false,
         }

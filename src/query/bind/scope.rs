@@ -1,6 +1,6 @@
 //! The sources of one query level, and the types that a name has in them.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::slice;
@@ -16,8 +16,8 @@ use super::comparisons::Mismatch;
 use super::from_list::FromList;
 use super::tree::{BoundSelect, ComputedTag, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
-use crate::compile::CompiledSelect;
 use crate::compile::walk::{lookback, reach};
+use crate::compile::{CompiledSelect, Dialect};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
@@ -40,6 +40,8 @@ pub(super) struct Binder<'a> {
     pub memory: RefCell<Reservation<QueryContext>>,
     /// The first type error in an extension.
     pub error: OnceCell<QueryError>,
+    /// Whether a subquery has turned out to be a join, although the statement was compiled as InfluxQL.
+    pub has_wrong_dialect: Cell<bool>,
     /// `None` unless the client asked for advice.
     pub advice: Option<RefCell<Vec<Advice>>>,
 }
@@ -48,6 +50,10 @@ pub(super) struct Scope<'a> {
     pub binder: &'a Binder<'a>,
     pub select: &'a CompiledSelect,
     pub outer: Option<&'a Scope<'a>>,
+    /// That of `select`, unless this level is a join.
+    pub dialect: Dialect,
+    /// Whether SORDER BY is being bound, and its names are output columns.
+    pub is_ranking_rows: bool,
     /// The measurements and regexes in FROM, as they are written.
     pub listed: Vec<Listed<'a>>,
     pub from_list: FromList<'a>,
@@ -173,6 +179,8 @@ impl<'a> Scope<'a> {
             binder,
             select,
             outer,
+            dialect: select.dialect,
+            is_ranking_rows: false,
             dimensions,
             computed_tags: Vec::new(),
             listed: Vec::new(),

@@ -7,17 +7,17 @@ use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
 use tidemark_memory::Reservation;
 
 use super::catalog::{Catalog, Pending, SchemaSource};
-use super::expr::{Position, exact_type};
+use super::expr::Position;
 use super::names::Role;
+use super::numbers::{exact_type, keep_fractions, without_nan};
 use super::scope::{Binder, Exports, Scope, Source, contains};
 use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
 use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
-use crate::compile::walk::{calls_any, is_newer_value, operands, top_bottom_refs};
-use crate::compile::{CompiledSelect, CompiledSource};
+use crate::compile::walk::{operands, top_bottom_refs};
+use crate::compile::{CompiledSelect, CompiledSource, Dialect, Syntax};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result, bail};
-use crate::functions::table::Function;
 
 pub(crate) struct BoundStatement {
     pub select: BoundSelect,
@@ -28,24 +28,30 @@ pub(crate) struct BoundStatement {
     _memory: Reservation<QueryContext>,
 }
 
-/// Binds a statement. Without a `source`, no measurement exists.
+/// Binds a statement. Without a `source`, no measurement exists. Returns `None` if a subquery is a join, so
+/// that the statement must be compiled again in the extended dialect.
 pub(crate) async fn bind(
     source: Option<&dyn SchemaSource>,
     select: &CompiledSelect,
     context: &QueryContext,
     wants_advice: bool,
-) -> Result<BoundStatement> {
+) -> Result<Option<BoundStatement>> {
     let binder = Binder {
         catalog: source.map(|source| Catalog { source, context }),
         context,
         memory: RefCell::new(Reservation::new(context)),
         error: Default::default(),
+        has_wrong_dialect: Default::default(),
         advice: wants_advice.then(RefCell::default),
     };
-    let (select, _) = bind_level(&binder, select, None).await?;
+    let bound = bind_level(&binder, select, None).await;
+    if binder.has_wrong_dialect.get() {
+        return Ok(None);
+    }
+    let (select, _) = bound?;
     let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
     let advice = advice.into_iter().map(|advice| advice.message).collect();
-    Ok(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory })
+    Ok(Some(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory }))
 }
 
 fn bind_level<'a>(
@@ -74,7 +80,7 @@ fn bind_level<'a>(
         }
         let (names, point_tags) = (column_names(&fields), scope.bind_point_tags(&fields).await?);
         let (returned, mut having, mut order) = (scope.fields.len(), None, Vec::new());
-        if statement.having.is_some() || statement.sorts_by_values() {
+        if statement.having.is_some() || statement.sorts_by_values() || !statement.series_order.is_empty() {
             for (at, name) in names.iter().chain(&point_tags).enumerate() {
                 scope.named_fields.entry_ref(name).or_insert(at);
             }
@@ -87,18 +93,24 @@ fn bind_level<'a>(
         if statement.sorts_by_values() {
             order = Box::pin(scope.bind_order()).await?;
         }
-        let series_order = if statement.has_series_clauses() {
+        let mut series_order = if statement.has_series_clauses() {
             Box::pin(scope.bind_series_order()).await?
         } else {
             Vec::new()
         };
+        let ranks_rows = std::mem::take(&mut scope.is_ranking_rows);
+        if !scope.joined.is_empty() {
+            scope.mark_repeated(having.as_ref(), &mut series_order);
+        }
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
         }
         if scope.wants_advice() {
             Box::pin(scope.advise_on_clauses()).await;
+            scope.advise_on_results(&names);
         }
-        let exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
+        let exports =
+            if outer.is_some() { scope.exports(&fields, &names).await? } else { Exports::default() };
         // Hidden columns alone make no result.
         let sources = scope.sources.iter().zip(scope.conditions.drain(..)).filter(|_| !names.is_empty());
         let (limit, offset, slimit, soffset) =
@@ -118,6 +130,8 @@ fn bind_level<'a>(
             dimensions: scope.dimensions,
             computed_tags: scope.computed_tags,
             series_order,
+            ranks_rows,
+            dialect: scope.dialect,
             is_written: outer.is_none() && statement.target.is_some(),
             date_parts: select.date_parts.clone(),
             windows: select.windows(),
@@ -146,11 +160,12 @@ impl Scope<'_> {
             Position { reads_earlier_points: self.select.reads_earlier_points, ..Position::new(Role::Where) };
         if self.joined.is_empty() {
             let bound = self.bind_expr(condition, at).await?;
+            let bound = self.with_dialect_division(bound);
             self.conditions.fill(Some(Rc::new(bound)));
         }
         let mut shared = Vec::new();
         for member in self.members_read()? {
-            let (mut terms, at) = (Vec::new(), Position { member: Some(member), in_extension: true, ..at });
+            let (mut terms, at) = (Vec::new(), Position { member: Some(member), is_strict: true, ..at });
             for term in operands(condition, BinaryOp::And) {
                 self.consume(self.joined.len()).await?;
                 if self.member_in(term)?.is_some_and(|named| named != member) {
@@ -158,7 +173,7 @@ impl Scope<'_> {
                 }
                 let bound = self.bind_expr(term, at).await?;
                 shared.extend(Box::pin(self.check_shared_term(term, &bound, member)).await?);
-                terms.push(bound);
+                terms.push(self.with_dialect_division(bound));
             }
             let bound =
                 balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right)).map(Rc::new);
@@ -172,25 +187,34 @@ impl Scope<'_> {
         Ok(())
     }
 
+    fn with_dialect_division(&self, mut condition: Typed) -> Typed {
+        if self.dialect == Dialect::Extended {
+            keep_fractions(&mut condition);
+        } else if self.wants_advice() && keep_fractions(&mut condition.clone()) {
+            self.advise(
+                "WHERE truncates a quotient of integers; to keep its fraction, divide by a float".into(),
+            );
+        }
+        condition
+    }
+
     /// Binds the select list, and returns its first type error. As in InfluxDB, an outer query takes a column
     /// with such an error for a missing one.
     async fn bind_fields(&mut self, fields: &[Field]) -> Result<Option<QueryError>> {
         let (mut first_error, mut has_extension) = (None, false);
         for field in fields {
-            let is_newer = is_newer_value(&field.expr);
-            let in_extension =
-                is_newer || !self.joined.is_empty() || calls_any(&field.expr, Function::is_extension);
-            let mut bound = self
-                .bind_expr(&field.expr, Position { in_extension, ..Position::new(Role::Selected) })
-                .await?;
-            // Otherwise an outer query truncates a quotient of integers, as in InfluxDB.
-            bound.kind = if is_newer { exact_type(&bound) } else { bound.kind };
+            let is_strict = !self.joined.is_empty() || Syntax::of_value(&field.expr) > Syntax::InfluxQl;
+            let mut bound =
+                self.bind_expr(&field.expr, Position { is_strict, ..Position::new(Role::Selected) }).await?;
+            if self.dialect == Dialect::Extended {
+                bound = without_nan(Typed { kind: exact_type(&bound), ..bound });
+            }
             if let Some(error) = self.operator_error.take() {
                 self.advise(error.to_string());
                 (bound.kind, first_error) = (Type::Unknown, first_error.or(Some(error)));
             }
             self.report_mismatches(&field.expr).await?;
-            has_extension |= in_extension;
+            has_extension |= is_strict;
             self.fields.push(bound);
             self.consume(4).await?;
         }
@@ -233,11 +257,13 @@ impl Scope<'_> {
         Ok(names)
     }
 
-    async fn exports(&self, fields: &[Field]) -> Result<Exports> {
+    async fn exports(&self, fields: &[Field], names: &[String]) -> Result<Exports> {
         let mut exports = Exports { has_wildcard: self.select.has_wildcard(), ..Exports::default() };
         for (at, (field, bound)) in fields.iter().zip(&self.fields).enumerate() {
             self.consume(self.select.sources.len()).await?;
-            let (_, kind) = exports.columns.entry(field_name(field)).or_insert((at, bound.kind));
+            // InfluxDB hides the columns that get a suffix, such as `mean_1`.
+            let name = if self.dialect == Dialect::Extended { names[at].clone() } else { field_name(field) };
+            let (_, kind) = exports.columns.entry(name).or_insert((at, bound.kind));
             *kind = bound.kind.max(*kind);
             // Outside a CASE, a query sees its own GROUP BY tags only through a cast, as in InfluxDB.
             if let Expr::VarRef(var) = &field.expr

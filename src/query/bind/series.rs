@@ -1,12 +1,13 @@
 //! Binds the clauses that form and order the series of the result: computed tags and SORDER BY.
 
-use tidemark_influxql::ast::Fill;
+use tidemark_influxql::ast::{Fill, VarRef};
 use tidemark_influxql::truncate_for_error;
 
-use super::expr::{Position, exact_type};
+use super::expr::Position;
 use super::names::Role;
+use super::numbers::exact_type;
 use super::scope::{Scope, contains};
-use super::tree::{BoundSelect, ComputedTag, Relation, SeriesKey, Typed};
+use super::tree::{BoundSelect, ComputedTag, InputColumn, Relation, SeriesKey, Typed};
 use super::types::{Type, Types};
 use crate::compile::columns::field_name;
 use crate::compile::walk::{as_name, references};
@@ -92,10 +93,18 @@ impl Scope<'_> {
     /// Returns the keys of SORDER BY. Without any, computed tags need keys wherever their order shows.
     pub(super) async fn bind_series_order(&mut self) -> Result<Vec<(SeriesKey<Typed>, bool)>> {
         let (statement, mut keys) = (&self.select.statement, Vec::new());
+        let values = statement.series_order.iter().filter(|key| as_name(&key.expr).is_none());
+        let is_output = |var: &VarRef| {
+            let column = self.named_fields.get(&var.name).map(|at| &self.fields[*at]);
+            column.is_some_and(|it| it.columns().all(|it| it.name != var.name))
+                && self.types(&var.name, None).is_empty()
+        };
+        let ranks_rows = values.flat_map(|key| references(&key.expr)).any(is_output);
+        self.is_ranking_rows = ranks_rows;
         for key in &statement.series_order {
             let bound = match as_name(&key.expr) {
                 None => {
-                    let at = Position { in_extension: true, ..Position::new(Role::Selected) };
+                    let at = Position { is_strict: true, ..Position::new(Role::Selected) };
                     SeriesKey::Value(self.bind_expr(&key.expr, at).await?)
                 }
                 Some(tag) if self.is_grouped(&tag.name) || !self.has_data() => self.tag_key(&tag.name),
@@ -113,6 +122,15 @@ impl Scope<'_> {
             keys.extend([SeriesKey::Name].into_iter().chain(tags).map(|key| (key, self.select.ascending)));
         }
         Ok(keys)
+    }
+
+    /// Binds a name in a SORDER BY that reads the rows of the result.
+    pub(super) fn bind_ranked_column(&self, var: &VarRef) -> Result<Typed> {
+        let Some(&at) = self.named_fields.get(&var.name) else {
+            bail!("SORDER BY cannot read both output columns and {var}; select it too, and use its column");
+        };
+        let kind = Type::of_cast(var.data_type).unwrap_or(self.fields[at].kind);
+        Ok(Typed::column(InputColumn::new(&var.name, kind, vec![(0, at as u32)])))
     }
 
     fn tag_key(&self, name: &str) -> SeriesKey<Typed> {

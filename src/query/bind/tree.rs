@@ -9,6 +9,7 @@ use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::{BinaryOp, Fill};
 
 use super::types::{Type, Types};
+use crate::compile::Dialect;
 use crate::error::QueryError;
 use crate::functions::table::{Class, Function};
 use crate::source::PolicyName;
@@ -34,13 +35,16 @@ pub(crate) struct BoundSelect {
     pub computed_tags: Vec<ComputedTag>,
     /// The keys that sort whole series, each with whether it ascends.
     pub series_order: Vec<(SeriesKey<Typed>, bool)>,
+    /// Whether the columns in `series_order` are this query's output columns, rather than those of its sources.
+    pub ranks_rows: bool,
+    pub dialect: Dialect,
     /// Whether the rows go straight to INTO.
     pub is_written: bool,
     pub date_parts: Vec<DatePart>,
     pub windows: Windows,
     pub fill: Fill,
     pub ascending: bool,
-    /// For a subquery, the direction of the outer query. It differs if the subquery sorts by values.
+    /// For a subquery, the direction of the outer query. It may differ in the extended dialect.
     pub outer_ascending: Option<bool>,
     pub limits: RowLimits,
     pub is_raw: bool,
@@ -53,6 +57,23 @@ pub(crate) struct BoundSelect {
     pub now: i64,
     /// A type error in InfluxDB's clauses. As there, it counts only if this query's rows are read.
     pub error: Option<QueryError>,
+}
+
+impl BoundSelect {
+    pub(crate) fn has_lags(&self) -> bool {
+        let is_operand = |it: &Typed| it.is_lag() || it.function().is_some();
+        self.dialect == Dialect::Extended
+            && self.fields.iter().flat_map(|it| it.find(is_operand)).any(Typed::is_lag)
+    }
+
+    /// Returns whether each row holds the values of one stored point.
+    pub(super) fn returns_points(&self) -> bool {
+        let has_points = |it: &BoundSource| match &it.relation {
+            Relation::Measurement(_) => true,
+            Relation::Subquery(inner) => inner.returns_points(),
+        };
+        self.is_raw && !self.has_lags() && self.sources.iter().all(has_points)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -128,6 +149,8 @@ pub(crate) struct InputColumn {
     pub kind: Type,
     /// In a join, the position of its measurement in FROM.
     pub member: Option<usize>,
+    /// In a join, whether its results apply to every value of the GROUP BY tags that its measurement lacks.
+    pub is_repeated: bool,
     /// The ascending indexes of the sources that have it as a field, with the output column of a subquery.
     /// The other sources can only supply a tag.
     places: Vec<(u32, u32)>,
@@ -137,7 +160,7 @@ pub(crate) struct InputColumn {
 
 impl InputColumn {
     pub(crate) fn new(name: &str, kind: Type, places: Vec<(u32, u32)>) -> Self {
-        Self { name: name.to_owned(), kind, member: None, places, compared: kind.into() }
+        Self { name: name.to_owned(), kind, member: None, is_repeated: false, places, compared: kind.into() }
     }
 
     /// Returns `Some` if a source has the column as a field. For a subquery, it holds the output column.
@@ -150,6 +173,7 @@ impl InputColumn {
 impl PartialEq for InputColumn {
     fn eq(&self, other: &Self) -> bool {
         (&self.name, self.kind, &self.places) == (&other.name, other.kind, &other.places)
+            && self.is_repeated == other.is_repeated
     }
 }
 
@@ -216,6 +240,11 @@ impl Typed {
         Self::leaf(Node::Float(value.to_bits()), Type::Float)
     }
 
+    pub(crate) fn cast(value: Self, kind: Type) -> Self {
+        let name = Self::leaf(Node::String(kind.name().to_owned()), Type::String);
+        Self { kind, ..Self::call(Function::Cast, vec![value, name]) }
+    }
+
     /// Joins operands that are known to be compatible.
     pub(crate) fn binary(op: BinaryOp, left: Self, right: Self) -> Self {
         let kind = if op.is_condition() { Type::Boolean } else { left.kind.max(right.kind) };
@@ -246,6 +275,19 @@ impl Typed {
 
     pub(crate) fn as_column(&self) -> Option<&Rc<InputColumn>> {
         if let Node::Column(column) = &self.node { Some(column) } else { None }
+    }
+
+    pub(crate) fn is_lag(&self) -> bool {
+        matches!(self.node, Node::Call(Function::Lag))
+    }
+
+    /// Returns the argument of `increase` or `rate` that selects steps.
+    pub(crate) fn step_condition(&self) -> Option<&Self> {
+        let (Node::Call(Function::Increase | Function::Rate), [_, .., last]) = (&self.node, &self.args[..])
+        else {
+            return None;
+        };
+        Some(last).filter(|it| !matches!(it.node, Node::Integer(_) | Node::Float(_)))
     }
 
     /// Returns an argument that is an integer or a duration.

@@ -130,6 +130,15 @@ fn check_parameters(function: Function, args: &[Expr]) -> Result<()> {
     use Function::{Derivative, Elapsed, HoltWinters, HoltWintersWithFit, MovingAverage, Percentile, Sample};
     let (name, Some(second)) = (function.name(), args.get(1)) else { return Ok(()) };
     match (function, second) {
+        (Function::Increase | Function::Rate, _) => check_step_args(function, &args[1..]),
+        (Function::TimeWeightedSum, _) => {
+            match args[1..].iter().find(|it| !matches!(it, Expr::Duration(1..))) {
+                Some(other) => {
+                    bail!("the unit and maximum age of {name} must be positive durations, got {other}")
+                }
+                None => Ok(()),
+            }
+        }
         (Sample, Expr::Integer(size @ ..=0)) => bail!("sample window must be greater than 1, got {size}"),
         (MovingAverage, Expr::Integer(size @ ..=1)) => {
             bail!("{name} window must be greater than 1, got {size}")
@@ -152,6 +161,31 @@ fn check_parameters(function: Function, args: &[Expr]) -> Result<()> {
             bail!("second argument to {name} must be a duration, got {}", go_type(second))
         }
         _ => bail!("second argument must be a duration"),
+    }
+}
+
+/// Checks `[, unit][, tolerance][, condition]`. Only `rate` has a unit, which must precede a tolerance.
+fn check_step_args(function: Function, mut args: &[Expr]) -> Result<()> {
+    if let [rest @ .., last] = args
+        && (is_argument(last) || matches!(last, Expr::Boolean(_)))
+    {
+        condition::validate(last)?;
+        args = rest;
+    }
+    if function == Function::Rate {
+        args = match args {
+            [] => args,
+            [Expr::Duration(1..), rest @ ..] => rest,
+            [unit @ Expr::Duration(_), ..] => bail!("duration argument must be positive, got {unit}"),
+            _ => bail!("second argument must be a duration"),
+        };
+    }
+    match args {
+        [] | [Expr::Integer(0..) | Expr::Number(0.0..)] => Ok(()),
+        [.., other] => bail!(
+            "{}() takes a tolerance of 0 or more, then a condition on fields, tags or date parts, got {other}",
+            function.name()
+        ),
     }
 }
 

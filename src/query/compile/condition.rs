@@ -137,6 +137,9 @@ pub(crate) fn validate(condition: &Expr) -> Result<()> {
             let Some(function) = Function::named(&call.name).filter(|it| it.is_scalar()) else {
                 bail!("invalid function call in condition: {condition}");
             };
+            if function == Function::Lag {
+                bail!("{condition} works only in the select list and in HAVING; put it in a subquery");
+            }
             function.check_argument_count(call.args.len())?;
             call.args.iter().try_for_each(validate)
         }

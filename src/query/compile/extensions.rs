@@ -1,13 +1,13 @@
 //! Semantic checks of the clauses and functions that InfluxDB lacks.
 
-use tidemark_influxql::ast::{CASE, Expr, Field, Fill, MeasurementName, SelectStatement, Source};
+use tidemark_influxql::ast::{BinaryOp, CASE, Call, Expr, Field, Fill, SelectStatement, Source};
 use tidemark_model::FieldType;
 
 use super::columns::field_name;
 use super::date_part::{part_of, rewritten_call};
 use super::walk::{
-    as_name, calls_any, contains, has_aggregate, has_period, innermost_argument, is_newer_value,
-    outermost_calls, references, result_operands, statement_calls_any, statement_has, wildcards_in,
+    as_name, calls_any, contains, has_aggregate, has_period, innermost_argument, operands, outermost_calls,
+    references, result_operands, wildcards_in,
 };
 use super::{CompiledSelect, CompiledSource, Compiler, fail};
 use crate::error::{Result, bail};
@@ -36,44 +36,17 @@ pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
     fail(problem)
 }
 
-/// Returns whether the subqueries of a statement inherit `tz()`. In InfluxDB they do not, so it takes an
-/// extension in one of them, or an outermost query that uses the calendar.
-pub(super) fn passes_zone_down(statement: &SelectStatement) -> bool {
-    let is_extended = |it: &SelectStatement| {
-        it.has_extended_clauses()
-            || statement_calls_any(it, Function::is_extension)
-            || may_join(it)
-            || has_newer_syntax(it)
+/// Returns whether reading a subquery in the opposite direction would change its rows, and not just their
+/// order.
+pub(super) fn depends_on_direction(statement: &SelectStatement) -> bool {
+    let is_ordered = |it: Function| {
+        matches!(it.class(), Class::Transformation | Class::Subset)
+            || matches!(it, Function::Integral | Function::Mode | Function::Percentile)
     };
-    statement.subqueries().next().is_some()
-        && (statement.subqueries().any(is_extended)
-            || statement_has(statement, &|it| matches!(it, Expr::Months(_)) || has_period(it))
-            || statement_calls_any(statement, |it| matches!(it, Function::DatePart | Function::DateTrunc)))
-}
-
-/// Returns whether nodes below feature level 5 cannot parse or run a statement.
-pub fn has_newer_syntax(select: &SelectStatement) -> bool {
-    let has_max_age = |it: &Expr| matches!(Function::of(it), Some((Function::TimeWeightedMean, [_, _])));
-    let is_newer_condition =
-        |it: &Expr| matches!(it, Expr::Months(_)) || Function::of(it).is_some_and(|it| it.0.needs_level_5());
-    select.has_series_clauses()
-        || matches!(select.fill, Fill::Carry { max_age: Some(_) })
-        || select.values().any(|it| is_newer_value(it) || contains(it, &has_max_age))
-        || select.condition.iter().any(|it| contains(it, &is_newer_condition))
-        || select.sort_fields.iter().any(|field| field.data_type.is_some())
-        || select.subqueries().any(has_newer_syntax)
-}
-
-/// Returns whether a statement or a subquery starts with a field of one of several listed measurements.
-fn may_join(statement: &SelectStatement) -> bool {
-    let first = statement.fields.iter().flat_map(|it| references(&it.expr)).find(|it| it.name.contains('.'));
-    let is_named = |source: &Source| match (source, first) {
-        (Source::Measurement(it), Some(var)) if statement.sources.len() > 1 => {
-            matches!(&it.name, MeasurementName::Name(name) if var.name.starts_with(&format!("{name}.")))
-        }
-        _ => false,
-    };
-    statement.sources.iter().any(is_named) || statement.subqueries().any(may_join)
+    (statement.limit, statement.offset, statement.slimit, statement.soffset) != (0, 0, 0, 0)
+        || statement.sorts_by_values()
+        || matches!(statement.fill, Fill::Previous | Fill::Linear)
+        || statement.values().any(|it| calls_any(it, is_ordered))
 }
 
 /// Returns whether a query passes on rows of a subquery that only their date parts tell apart.
@@ -100,6 +73,12 @@ impl Compiler {
             return fail("time is not supported in HAVING; use WHERE, time_of() or date_part()");
         }
         let having = super::with_distinct_calls(having);
+        let mut lagged = Vec::new();
+        having.walk(&mut |it| lagged.extend(it.arguments_of(Function::Lag.name())));
+        for args in lagged {
+            Function::Lag.check_argument_count(args.len())?;
+            self.has_auxiliary |= result_operands(&args[0]).into_iter().any(|it| as_name(it).is_some());
+        }
         for call in outermost_calls(&having) {
             // Repeating the only call must not turn it into several, which restricts what may be selected.
             if !matches!((call, self.calls.as_slice()), (Expr::Call(call), [only]) if call == only) {
@@ -127,6 +106,17 @@ impl Compiler {
                 return fail("a subquery is not supported with fill(carry)");
             }
             _ => {}
+        }
+        if statement.values().any(|it| calls_any(it, |it| it == Function::Lag)) {
+            let is_subset =
+                |it: &&Call| Function::named(&it.name).is_some_and(|it| it.class() == Class::Subset);
+            if let Some(call) = self.calls.iter().find(is_subset) {
+                bail!("lag() is not supported with {}(); put that in a subquery", call.name);
+            } else if has_date_parts
+                || statement.series_order.iter().any(|it| calls_any(&it.expr, |it| it == Function::Lag))
+            {
+                return fail("lag() is not supported with GROUP BY date_part(), or in SORDER BY");
+            }
         }
         for call in self.calls.iter().filter(|_| self.interval.is_some_and(|it| it.is_calendar())) {
             match (Function::named(&call.name), call.args.len()) {
@@ -179,6 +169,16 @@ impl Compiler {
 }
 
 impl CompiledSelect {
+    /// Returns whether `integral` can count only the time that the date parts in WHERE select.
+    pub(super) fn can_schedule_integrals(&self) -> bool {
+        let is_on_time =
+            |term: &Expr| contains(term, &|it| part_of(it).is_some()) && references(term).is_empty();
+        self.results().any(|it| calls_any(it, |it| it == Function::Integral))
+            && self.condition.iter().flat_map(|it| operands(it, BinaryOp::And)).any(is_on_time)
+            && self.statement.computed_tags.is_empty()
+            && self.check_combined_columns().is_ok()
+    }
+
     /// Fails unless each column has one value for each window and group, as a join or a query that
     /// [is combined](Self::is_combined) needs.
     pub(crate) fn check_combined_columns(&self) -> Result<()> {
@@ -186,7 +186,7 @@ impl CompiledSelect {
             _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
             Fill::Carry { .. } => "fill(carry)",
             _ if self.columns().any(|it| calls_any(it, Function::is_counter)) => {
-                "increase(), rate() or time_weighted_mean()"
+                "increase(), rate() or a time-weighted function"
             }
             _ if self.is_combined => "shift(), total(), a period or a transformed expression",
             _ => "math across measurements",

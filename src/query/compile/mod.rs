@@ -12,6 +12,7 @@ pub(crate) mod columns;
 pub mod condition;
 pub(crate) mod constants;
 pub(crate) mod date_part;
+mod dialect;
 mod dimensions;
 mod extensions;
 pub(crate) mod nested;
@@ -28,12 +29,11 @@ use tidemark_influxql::ast::{
 
 use self::condition::Bounds;
 use self::constants::{TimeContext, fold_constants};
+pub(crate) use self::dialect::Dialect;
+pub use self::dialect::Syntax;
 use self::dimensions::compile_dimensions;
-pub use self::extensions::has_newer_syntax;
-use self::extensions::{passes_zone_down, validate_cases};
-use self::walk::{
-    as_name, calls_any, contains, has_period, is_newer_value, references, result_operands, wildcards_in,
-};
+use self::extensions::{depends_on_direction, validate_cases};
+use self::walk::{as_name, calls_any, contains, has_period, references, result_operands, wildcards_in};
 use crate::error::{QueryError, Result};
 use crate::functions::table::{Class, Function};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -63,8 +63,10 @@ pub struct CompiledSelect {
     pub reads_earlier_points: bool,
     /// Whether the functions cannot share one scan, even if the query is not a join.
     pub is_combined: bool,
-    /// Whether the select list calls an extension, or there is a HAVING.
-    pub is_extended: bool,
+    /// The same at every level of a statement.
+    pub(crate) dialect: Dialect,
+    /// Whether `integral` counts only the time that the date parts in WHERE select.
+    pub schedules_integrals: bool,
     /// Whether a `shift` or a period reads an earlier time range.
     pub has_period: bool,
     /// Whether INTO has computed tags or `AS *`, at any depth. It must then fail rather than lose any value.
@@ -145,7 +147,11 @@ impl CompiledSource {
 
 /// Checks a statement. `now` is in nanoseconds since the Unix epoch.
 pub fn compile(statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {
-    Compiler::preprocess(statement, now, None)?.compile(statement)
+    compile_in(Dialect::of(statement), statement, now)
+}
+
+pub(crate) fn compile_in(dialect: Dialect, statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {
+    Compiler::preprocess(dialect, statement, now, None)?.compile(statement)
 }
 
 fn fail<T>(text: impl Into<String>) -> Result<T> {
@@ -157,7 +163,7 @@ struct Compiler {
     now: i64,
     zone: Option<Zone>,
     zone_name: Option<String>,
-    passes_zone_down: bool,
+    dialect: Dialect,
     date_parts: Vec<DatePart>,
     condition: Option<Arc<Expr>>,
     start: i64,
@@ -168,8 +174,6 @@ struct Compiler {
     dimensions: Vec<tidemark_influxql::ast::Dimension>,
     fill: Fill,
     ascending: bool,
-    /// Whether this query or an outer one sorts by values.
-    sorts_by_values: bool,
     limit: u64,
     has_target: bool,
     // The remaining fields describe the select list.
@@ -187,10 +191,13 @@ struct Compiler {
 }
 
 impl Compiler {
-    fn preprocess(statement: &SelectStatement, now: i64, outer: Option<&Self>) -> Result<Self> {
-        let passes_zone_down =
-            outer.map_or_else(|| passes_zone_down(statement), |outer| outer.passes_zone_down);
-        let outer_zone = outer.filter(|_| passes_zone_down).and_then(|outer| outer.zone_name.as_ref());
+    fn preprocess(
+        dialect: Dialect,
+        statement: &SelectStatement,
+        now: i64,
+        outer: Option<&Self>,
+    ) -> Result<Self> {
+        let outer_zone = outer.filter(|_| dialect == Dialect::Extended).and_then(|it| it.zone_name.as_ref());
         let zone_name = statement.time_zone.as_ref().or(outer_zone).cloned();
         let zone = match &zone_name {
             None => None,
@@ -222,7 +229,7 @@ impl Compiler {
             now,
             zone,
             zone_name,
-            passes_zone_down,
+            dialect,
             date_parts,
             condition,
             start: bounds.min.unwrap_or(MIN_TIME),
@@ -232,7 +239,6 @@ impl Compiler {
             dimensions,
             fill: statement.fill,
             ascending: statement.ascending(),
-            sorts_by_values: statement.sorts_by_values() || outer.is_some_and(|outer| outer.sorts_by_values),
             limit: statement.limit,
             has_target: statement.target.is_some(),
             field_count: 0,
@@ -293,8 +299,8 @@ impl Compiler {
             holds_points || series_order.iter().any(|it| calls_any(&it.expr, Function::is_counter));
         if follows_series && !computed_tags.is_empty() {
             return fail(
-                "increase(), rate(), time_weighted_mean() and fill(carry) are not supported with computed \
-                 tags; put them in a subquery with GROUP BY *",
+                "increase(), rate(), time-weighted functions and fill(carry) are not supported with \
+                 computed tags; put them in a subquery with GROUP BY *",
             );
         }
         let reads_earlier_points =
@@ -308,12 +314,10 @@ impl Compiler {
         if self.has_target && self.fill == Fill::Null && !is_raw {
             self.fill = Fill::None;
         }
-        let compiled = CompiledSelect {
+        let mut compiled = CompiledSelect {
             is_combined: holds_points || self.has_nested_select || !self.date_parts.is_empty(),
-            is_extended: having.is_some()
-                || fields
-                    .iter()
-                    .any(|it| calls_any(&it.expr, Function::is_extension) || is_newer_value(&it.expr)),
+            dialect: self.dialect,
+            schedules_integrals: false,
             has_period: statement.values().any(|it| contains(it, &has_period)),
             is_copy: self.has_target && chooses_names(statement),
             keeps_names: fields.iter().any(Field::keeps_names),
@@ -357,6 +361,8 @@ impl Compiler {
         {
             return fail("shift() moves only the time range; write a bound such as time > now() - 1h");
         }
+        compiled.schedules_integrals = self.dialect == Dialect::Extended && compiled.can_schedule_integrals();
+        compiled.is_combined |= compiled.schedules_integrals;
         if compiled.is_combined {
             compiled.check_combined_columns()?;
         }
@@ -364,23 +370,18 @@ impl Compiler {
     }
 
     fn compile_subquery(&self, statement: &SelectStatement) -> Result<CompiledSelect> {
-        let mut inner = Self::preprocess(statement, self.now, Some(self))?;
-        if !statement.sort_fields.is_empty()
-            && !statement.sorts_by_values()
-            && inner.ascending != self.ascending
-        {
-            return fail(match self.sorts_by_values {
-                true => {
-                    "a query that sorts by values reads in ascending time order; add a column \
-                         to the subquery's ORDER BY time DESC"
-                }
-                false => "subqueries must be ordered in the same direction as the query itself",
-            });
+        let mut inner = Self::preprocess(self.dialect, statement, self.now, Some(self))?;
+        let has_quirks = self.dialect == Dialect::InfluxQl;
+        if has_quirks && !statement.sort_fields.is_empty() && inner.ascending != self.ascending {
+            return fail("subqueries must be ordered in the same direction as the query itself");
         }
-        inner.ascending = self.ascending || statement.sorts_by_values();
+        // In the outer query's direction, the rows need not be sorted again.
+        if has_quirks || !depends_on_direction(statement) {
+            inner.ascending = self.ascending;
+        }
         inner.start = inner.start.max(self.start);
         inner.end = inner.end.min(self.end);
-        if inner.interval.is_some() && inner.fill == Fill::Null {
+        if has_quirks && inner.interval.is_some() && inner.fill == Fill::Null {
             inner.fill = Fill::None;
         }
         if inner.interval.is_none() && self.interval.is_some() {
@@ -388,8 +389,8 @@ impl Compiler {
             inner.inherited_interval = true;
         }
         let mut compiled = inner.compile(statement)?;
-        // The outer query skips empty windows anyway.
-        if !compiled.is_raw && compiled.fill == Fill::Null {
+        // InfluxDB's subqueries omit their empty windows.
+        if has_quirks && !compiled.is_raw && compiled.fill == Fill::Null {
             compiled.fill = Fill::None;
         }
         Ok(compiled)
@@ -494,7 +495,7 @@ fn with_distinct_calls(mut expr: Expr) -> Expr {
     expr
 }
 
-fn is_literal(expr: &Expr) -> bool {
+pub(crate) fn is_literal(expr: &Expr) -> bool {
     matches!(
         expr,
         Expr::Number(_)

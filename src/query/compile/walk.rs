@@ -4,7 +4,7 @@ use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement, VarRef};
 
 use tidemark_influxql::duration::{DAY, MONTH_MAX};
 
-use crate::functions::table::{Class, Function};
+use crate::functions::table::Function;
 
 /// Returns the operands that are evaluated on result rows: names, literals, and calls that are not scalar or
 /// are `date_part`.
@@ -113,24 +113,6 @@ pub(crate) fn reach(expr: &Expr) -> i64 {
         _ => 0,
     };
     if contains(expr, &has_period) { outermost_calls(expr).map(of_call).max().unwrap_or(0) } else { 0 }
-}
-
-/// Returns whether nodes below feature level 5 refuse an expression outside WHERE, as InfluxDB does.
-pub(crate) fn is_newer_value(expr: &Expr) -> bool {
-    contains(expr, &|expr| match Function::of(expr) {
-        Some((function, _)) if function.needs_level_5() || function == Function::Now || has_period(expr) => {
-            true
-        }
-        Some((function, [input, ..])) if !function.is_scalar() => match Function::of(input) {
-            Some((Function::Case, _)) => function.class() == Class::Subset || has_aggregate(input),
-            Some((inner, _)) => inner.is_scalar() || inner.is_counter(),
-            None => {
-                matches!(input, Expr::Binary(_) | Expr::Paren(_))
-                    && as_name(input.unparenthesized()).is_none()
-            }
-        },
-        _ => matches!(expr, Expr::Months(_)),
-    })
 }
 
 /// Returns the wildcards and regexes that stand for names. The pattern after `=~` in a `CASE` does not.

@@ -21,7 +21,7 @@
 //! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
 //!   output columns.
 //! - `combine` joins several SELECTs, and `arrange` filters and sorts the rows of one.
-//! - `regroup` splits series by computed tags, and `totals` adds them up.
+//! - `regroup` splits series by computed tags, and `totals` adds them up. `lags` computes `lag`.
 
 mod arrange;
 mod by_series;
@@ -32,6 +32,7 @@ pub(crate) mod contract;
 pub(crate) mod go_heap;
 mod held_rows;
 mod input_batch;
+mod lags;
 pub(crate) mod merge;
 mod output_queue;
 mod plan_stream;

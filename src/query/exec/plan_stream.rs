@@ -8,6 +8,7 @@ use super::SelectStream;
 use super::arrange::{ArrangeStream, RankStream};
 use super::combine::CombineStream;
 use super::contract::Contract;
+use super::lags::LagStream;
 use super::regroup::RegroupStream;
 use super::row_stream::{Cursor, RowStream};
 use super::totals::TotalsStream;
@@ -37,6 +38,7 @@ enum Stream<'a, D: DataSource> {
     Rank(Box<RankStream<'a>>),
     Regroup(Box<RegroupStream<'a>>),
     Totals(Box<TotalsStream<'a>>),
+    Lags(Box<LagStream<'a>>),
 }
 
 impl<'a, D: DataSource> PlanStream<'a, D> {
@@ -57,6 +59,9 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
             }
             Operator::Regroup(tags) => {
                 Stream::Regroup(Box::new(RegroupStream::new(plan, tags, source(), context.clone(), seed)))
+            }
+            Operator::Lags(lagged) => {
+                Stream::Lags(Box::new(LagStream::new(plan, lagged, source(), context.clone())))
             }
             Operator::Totals(summed) => {
                 Stream::Totals(Box::new(TotalsStream::new(plan, summed, source(), context.clone())))
@@ -91,6 +96,7 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
             Stream::Arrange(stream) => Box::pin(stream.next()).await?,
             Stream::Rank(stream) => Box::pin(stream.next()).await?,
             Stream::Regroup(stream) => Box::pin(stream.next()).await?,
+            Stream::Lags(stream) => Box::pin(stream.next()).await?,
             Stream::Totals(stream) => Box::pin(stream.next()).await?,
         };
         Ok(batch.inspect(|batch| self.contract.check_output(self.plan, batch)))

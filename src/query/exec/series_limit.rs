@@ -78,14 +78,19 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
     let time = TimeRange::new(groups[0].start, end);
     let dimensions = &plan.dimensions[..plan.outermost_dimension_count];
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
-    let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
+    // The tags of an outer query come first in `dimensions`, which must not affect the order.
+    let mut by_name = Vec::from_iter(0..dimensions.len());
+    by_name.sort_by_key(|at| &dimensions[*at]);
+    let sorted_names = Vec::from_iter(by_name.iter().map(|at| dimensions[*at].clone().into_bytes()));
+    let order = SeriesOrder::TagSets(sorted_names.clone());
     // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
     let kind = SchemaQueryKind::TopSeries { order, rows: scan.rows() };
     let end = if plan.slimit == 0 { u64::MAX } else { plan.soffset.saturating_add(plan.slimit) };
     let (mut sorted, mut tag_sets) = (BTreeMap::new(), TagSets::new());
     for key in fetch_series_keys(storage, scan, time, kind, end, context.limits().budget_bytes).await? {
         let values = names.values(&key);
-        sorted.insert(tag_set_sort_key(dimensions, &values), values);
+        let sorted_values = Vec::from_iter(by_name.iter().map(|at| values[*at].clone()));
+        sorted.insert(tag_set_sort_key(&sorted_names, &sorted_values), values);
         context.consume_cpu_budget(TAG_SET_NS).await?;
     }
     for (position, values) in (0..).zip(sorted.into_values()) {

@@ -1,4 +1,5 @@
-//! `increase`, `rate` and `time_weighted_mean`, which are computed from pairs of consecutive points.
+//! `increase`, `rate`, the time-weighted functions and an `integral` with a schedule, which are computed from
+//! pairs of consecutive points.
 //!
 //! A pair never spans two stored series. The results of a group's series are added per window. The input
 //! consists of points, or of [`Segment`]s that each lie within one window. A segment never spans a change of
@@ -14,6 +15,7 @@ use tidemark_model::{FieldType, Value};
 
 use super::Points;
 use super::schedule::SelectedTime;
+use super::step_condition::SeriesCondition;
 use super::steps::steps;
 use super::window_map::WindowMap;
 use crate::context::QueryContext;
@@ -27,11 +29,54 @@ const WINDOW_BYTES: u64 = 64;
 /// A point up to this far in the future may come from a fast clock. Kerberos tolerates the same skew.
 const CLOCK_SKEW_MAX: i64 = 300 * SECOND;
 
+/// A fall of at most `tolerance` is a negative step, and not a reset. Units are in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CounterFunction {
-    Increase,
-    Rate { unit: i64 },
+    Increase {
+        tolerance: f64,
+    },
+    Rate {
+        unit: i64,
+        tolerance: f64,
+    },
     TimeWeightedMean(Hold),
+    TimeWeightedSum {
+        hold: Hold,
+        unit: i64,
+    },
+    /// The area under the straight lines between the points.
+    Integral {
+        unit: i64,
+    },
+}
+
+impl CounterFunction {
+    /// Returns whether the cores' segments, which take every fall for a reset, can replace the points.
+    pub(crate) fn can_read_segments(self) -> bool {
+        self.tolerance() == 0.0 && !matches!(self, Self::Integral { .. })
+    }
+
+    fn tolerance(self) -> f64 {
+        if let Self::Increase { tolerance } | Self::Rate { tolerance, .. } = self { tolerance } else { 0.0 }
+    }
+
+    fn hold(self) -> Option<Hold> {
+        if let Self::TimeWeightedMean(hold) | Self::TimeWeightedSum { hold, .. } = self {
+            Some(hold)
+        } else {
+            None
+        }
+    }
+}
+
+/// Whether the step that ends at a point counts.
+#[derive(Clone, Copy, PartialEq)]
+enum Selection {
+    Counted,
+    /// The condition argument is false. The window still has a result.
+    Skipped,
+    /// The schedule excludes its time.
+    Excluded,
 }
 
 /// How long a value holds: until the next point, within these limits.
@@ -78,8 +123,8 @@ pub(crate) struct Counter<'a, 'p> {
     windows: Windows,
     ascending: bool,
     context: &'a QueryContext,
-    /// The previous segment of the current series, in the query's direction, and whether it is selected.
-    previous: Option<(Segment, bool)>,
+    /// The previous segment of the current series, in the query's direction, and its selection.
+    previous: Option<(Segment, Selection)>,
     /// The bounds of the current window, and the total of the current series in it.
     window: Option<((i64, i64), Total)>,
     totals: WindowMap<Total>,
@@ -110,39 +155,59 @@ impl<'a, 'p> Counter<'a, 'p> {
     }
 
     /// Adds the next numbers or [encoded segments](encode_segment) of the current series.
-    pub(crate) async fn push(&mut self, times: &[i64], column: &Column, rows: Range<usize>) -> Result<()> {
+    pub(crate) async fn push(
+        &mut self,
+        times: &[i64],
+        column: &Column,
+        rows: Range<usize>,
+        condition: Option<&SeriesCondition<'_>>,
+    ) -> Result<()> {
         for rows in steps(rows) {
-            let selected =
+            let scheduled =
                 self.selected_time.as_ref().map(|it| it.schedule.condition.select(&times[rows.clone()], &[]));
-            let is_selected = |row| selected.as_ref().is_none_or(|selected| selected.get(row - rows.start));
+            let counted = match condition {
+                Some(condition) => {
+                    Some(Box::pin(condition.select(&times[rows.clone()], self.context)).await?)
+                }
+                None => None,
+            };
+            let selection = |row: usize| match (&scheduled, &counted) {
+                (Some(scheduled), _) if !scheduled.get(row - rows.start) => Selection::Excluded,
+                (_, Some(counted)) if !counted.get(row - rows.start) => Selection::Skipped,
+                _ => Selection::Counted,
+            };
             let input =
-                rows.clone().filter_map(|row| Some((segment_at(times, column, row)?, is_selected(row))));
-            if let CounterFunction::TimeWeightedMean(hold) = self.function {
+                rows.clone().filter_map(|row| Some((segment_at(times, column, row)?, selection(row))));
+            if matches!(self.function, CounterFunction::Increase { .. } | CounterFunction::Rate { .. }) {
+                self.add_steps(input);
+            } else {
                 for current in input {
                     let previous = self.previous.replace(current);
                     if let (Some((earlier, _)), later) = self.in_time_order(previous, Some(current)) {
-                        self.add_held(hold, earlier, later.map(|(later, _)| later.first.0)).await?;
+                        self.add_area(earlier, later.map(|(later, _)| later)).await?;
                     }
                     self.add_interior(&current, current.0.area);
                 }
-            } else {
-                self.add_steps(input);
             }
             self.account_for(rows.len()).await?;
         }
         Ok(())
     }
 
-    /// Adds the increases within and between segments, each of which comes with whether it is selected.
-    fn add_steps(&mut self, input: impl Iterator<Item = (Segment, bool)>) {
-        let mut previous = self.previous;
+    /// Adds the increases within and between segments.
+    fn add_steps(&mut self, input: impl Iterator<Item = (Segment, Selection)>) {
+        let (mut previous, tolerance) = (self.previous, self.function.tolerance());
         for current in input {
             if let Some(previous) = previous.replace(current)
-                && let ((earlier, _), (later, true)) = self.in_time_order(previous, current)
+                && let ((earlier, _), (later, selection)) = self.in_time_order(previous, current)
+                && selection != Selection::Excluded
             {
                 let (_, total) = self.open_window(later.first.0);
-                total.amount += earlier.step_to(&later);
-                total.nanoseconds += later.first.0.abs_diff(earlier.last.0) as f64;
+                if selection == Selection::Counted {
+                    total.amount +=
+                        dip(&earlier, &later, tolerance).unwrap_or_else(|| earlier.step_to(&later));
+                    total.nanoseconds += later.first.0.abs_diff(earlier.last.0) as f64;
+                }
             }
             self.add_interior(&current, current.0.increase);
         }
@@ -156,8 +221,8 @@ impl<'a, 'p> Counter<'a, 'p> {
 
     /// Adds the `amount` between the first and the last point of a segment.
     #[inline]
-    fn add_interior(&mut self, (segment, is_selected): &(Segment, bool), amount: f64) {
-        if *is_selected && segment.first.0 < segment.last.0 {
+    fn add_interior(&mut self, (segment, selection): &(Segment, Selection), amount: f64) {
+        if *selection == Selection::Counted && segment.first.0 < segment.last.0 {
             let (_, total) = self.open_window(segment.first.0);
             total.amount += amount;
             total.nanoseconds += segment.last.0.abs_diff(segment.first.0) as f64;
@@ -165,32 +230,35 @@ impl<'a, 'p> Counter<'a, 'p> {
     }
 
     pub(crate) async fn finish_series(&mut self) -> Result<()> {
-        if let Some((last, _)) = self.previous.take().filter(|_| self.ascending)
-            && let CounterFunction::TimeWeightedMean(hold) = self.function
-        {
-            self.add_held(hold, last, None).await?;
+        if let Some((last, _)) = self.previous.take().filter(|_| self.ascending) {
+            self.add_area(last, None).await?;
         }
         self.close_window();
         self.account_for(1).await
     }
 
-    /// Adds the last value of a segment for as long as it holds. `next` is the time of the next point.
-    async fn add_held(&mut self, hold: Hold, segment: Segment, next: Option<i64>) -> Result<()> {
-        let mut from = segment.last.0.max(self.windows.start);
-        let until = match next {
-            Some(next) => hold.end(segment.last.0).min(next),
-            None => hold.end_of_last(segment.last.0),
+    /// Adds the area from the last point of a segment to the `next` segment, or for as long as its value holds.
+    async fn add_area(&mut self, segment: Segment, next: Option<Segment>) -> Result<()> {
+        let (time, value) = (segment.last.0, segment.last_value());
+        let (until, slope) = match (self.function.hold(), next) {
+            (Some(hold), Some(next)) => (hold.end(time).min(next.first.0), 0.0),
+            (Some(hold), None) => (hold.end_of_last(time), 0.0),
+            (None, Some(next)) => {
+                (next.first.0, (next.last_value() - value) / next.first.0.abs_diff(time) as f64)
+            }
+            (None, None) => return Ok(()),
         };
+        let mut from = time.max(self.windows.start);
         // Without an end, the last value would outweigh all others.
         while from < until && (next.is_some() || until <= MAX_TIME) {
             let (end, _) = self.open_window(from);
             let to = if end > from { end.min(until) } else { until };
-            let nanoseconds = match &mut self.selected_time {
+            let (nanoseconds, center) = match &mut self.selected_time {
                 Some(selected) => selected.within(from..to, self.context).await?,
-                None => to.abs_diff(from),
+                None => (to.abs_diff(from), to.abs_diff(from) as f64 / 2.0),
             };
             if let Some((_, total)) = self.window.as_mut().filter(|_| nanoseconds > 0) {
-                total.amount += segment.last_value() * nanoseconds as f64;
+                total.amount += (value + slope * (from.abs_diff(time) as f64 + center)) * nanoseconds as f64;
                 total.nanoseconds += nanoseconds as f64;
             }
             from = to;
@@ -223,9 +291,12 @@ impl<'a, 'p> Counter<'a, 'p> {
     fn close_window(&mut self) {
         let Some(((start, _), Total { amount, nanoseconds })) = self.window.take() else { return };
         let amount = match self.function {
-            CounterFunction::Increase => amount,
+            CounterFunction::Increase { .. } => amount,
             _ if nanoseconds == 0.0 => return,
-            CounterFunction::Rate { unit } => amount / (nanoseconds / unit as f64),
+            CounterFunction::Rate { unit, .. } => amount / (nanoseconds / unit as f64),
+            CounterFunction::TimeWeightedSum { unit, .. } | CounterFunction::Integral { unit } => {
+                amount / unit as f64
+            }
             CounterFunction::TimeWeightedMean(_) => amount,
         };
         let total = self.totals.get_or_default(start);
@@ -246,6 +317,22 @@ impl<'a, 'p> Counter<'a, 'p> {
         }
         Ok(points)
     }
+}
+
+/// Returns the negative step between two points if the value falls by at most `tolerance`.
+#[inline]
+fn dip(earlier: &Segment, later: &Segment, tolerance: f64) -> Option<f64> {
+    if tolerance == 0.0 || later.first.1 >= earlier.last.1 {
+        return None;
+    }
+    // The difference of two decimal readings can exceed an equal tolerance by their rounding errors.
+    let slack = if earlier.field_type == FieldType::Float {
+        4.0 * f64::EPSILON * earlier.last_value().abs()
+    } else {
+        0.0
+    };
+    let fall = later.step_to(earlier);
+    (fall <= tolerance + slack).then_some(-fall)
 }
 
 #[inline(always)]

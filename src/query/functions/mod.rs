@@ -28,6 +28,7 @@ pub(crate) mod results;
 pub(crate) mod schedule;
 pub(crate) mod shift;
 pub(crate) mod statistics;
+pub(crate) mod step_condition;
 pub(crate) mod steps;
 pub(crate) mod table;
 pub(crate) mod technical;

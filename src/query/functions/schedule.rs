@@ -42,9 +42,10 @@ impl<'a> SelectedTime<'a> {
         Self { schedule, grid, days: BTreeMap::new(), memory: Reservation::new(context) }
     }
 
-    /// Returns the selected nanoseconds in a non-empty span. The resolution must be at least a second.
-    pub(crate) async fn within(&mut self, time: Range<i64>, context: &QueryContext) -> Result<u64> {
-        let mut total = 0;
+    /// Returns the selected nanoseconds in a non-empty span, and their mean distance from its start. The
+    /// resolution must be at least a second.
+    pub(crate) async fn within(&mut self, time: Range<i64>, context: &QueryContext) -> Result<(u64, f64)> {
+        let (mut total, mut moment) = (0, 0.0);
         for day in time.start.div_euclid(DAY)..=(time.end - 1).div_euclid(DAY) {
             if !self.days.contains_key(&day) {
                 self.add_day(day, context).await?;
@@ -53,11 +54,14 @@ impl<'a> SelectedTime<'a> {
             let spans = &spans[spans.partition_point(|span| span.end <= time.start)..];
             let spans = &spans[..spans.partition_point(|span| span.start < time.end)];
             for span in spans {
-                total += span.end.min(time.end).abs_diff(span.start.max(time.start));
+                let start = span.start.max(time.start);
+                let length = span.end.min(time.end).abs_diff(start);
+                total += length;
+                moment += length as f64 * (start.abs_diff(time.start) as f64 + length as f64 / 2.0);
             }
             context.consume_cpu_budget(SPAN_NS * (1 + spans.len() as u64)).await?;
         }
-        Ok(total)
+        Ok((total, moment / total.max(1) as f64))
     }
 
     async fn add_day(&mut self, day: i64, context: &QueryContext) -> Result<()> {

@@ -105,6 +105,8 @@ functions! {
     IsNull IS_NULL, Row(1..=1, Any) -> Boolean, Nothing;
     Now "now", Row(0..=0, Any) -> Integer, Nothing;
     DateTrunc "date_trunc", Row(2..=2, Any) -> Integer, Nothing;
+    // It is checked and bound like a function of one row, but computed from the rows of the result.
+    Lag "lag", Row(1..=1, Any), All;
 
     Count "count", Aggregate(1..=1, Any) -> Integer, Nothing;
     Sum "sum", Aggregate(1..=1, Numbers), Nothing;
@@ -124,6 +126,7 @@ functions! {
     Histogram "HISTOGRAM", Aggregate(1..=1, Numbers) -> String, Nothing;
     FloatSum "FLOAT_SUM", Aggregate(1..=1, Numbers) -> Float, Nothing;
     Segment "SEGMENT", Aggregate(1..=1, Numbers) -> String, Nothing;
+    ScheduledIntegral "INTEGRAL", Counter(1..=2, Numbers) -> Float, Nothing;
 
     Min "min", Selector(1..=1, Ordered), Nothing;
     Max "max", Selector(1..=1, Ordered), Nothing;
@@ -135,9 +138,10 @@ functions! {
     Sample "sample", Subset(2..=2, Any), Nothing;
     Distinct "distinct", Subset(1..=1, Any), Nothing;
 
-    Increase "increase", Counter(1..=1, Numbers) -> Float, Previous;
-    Rate "rate", Counter(1..=2, Numbers) -> Float, Previous;
+    Increase "increase", Counter(1..=3, Numbers) -> Float, Previous;
+    Rate "rate", Counter(1..=4, Numbers) -> Float, Previous;
     TimeWeightedMean "time_weighted_mean", Counter(1..=2, Numbers) -> Float, Previous;
+    TimeWeightedSum "time_weighted_sum", Counter(2..=3, Numbers) -> Float, Previous;
 
     CountHll "count_hll", Transformation(1..=1, Strings) -> Unsigned, Nothing;
     Derivative "derivative", Transformation(1..=2, Numbers) -> Float, Previous;
@@ -190,17 +194,6 @@ impl Function {
 
     pub(crate) fn is_counter(self) -> bool {
         self.class() == Class::Counter
-    }
-
-    /// Returns whether InfluxDB 1.8 lacks the function.
-    pub(crate) fn is_extension(self) -> bool {
-        self.is_counter() || matches!(self, Self::Case | Self::DatePart) || self.needs_level_5()
-    }
-
-    /// Returns whether nodes below feature level 5 lack the function.
-    pub(crate) fn needs_level_5(self) -> bool {
-        use Function::{Cast, Coalesce, DateTrunc, IsNull, Shift, TimeOf, Total};
-        matches!(self, Cast | Coalesce | IsNull | DateTrunc | TimeOf | Total | Shift)
     }
 
     pub(crate) fn has_one_row_per_window(self) -> bool {

@@ -4,6 +4,7 @@
 
 mod batches;
 mod copies;
+mod integer_targets;
 mod kept;
 
 use std::ops::Range;
@@ -13,6 +14,7 @@ use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement};
 use tidemark_memory::Reservation;
 use tidemark_model::Value;
 
+use super::bind::catalog::Catalog;
 use super::error::{QueryError, Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::result::{Cell, ResultSink, Series};
@@ -23,6 +25,7 @@ use super::source::resolve_policy;
 use batches::Batches;
 pub use batches::{PointRows, PointWriter};
 use copies::CopyCheck;
+use integer_targets::IntegerTargets;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
@@ -67,7 +70,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     };
     let row = vec![Cell::Time(0), Cell::Integer(batches.points as i64)];
     sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await?;
-    annotations.send_advice(sink).await
+    annotations.send_messages(sink).await
 }
 
 /// Runs the statement once, or for each measurement. One that cannot be copied does not stop the others.
@@ -111,9 +114,14 @@ async fn add_rows<D: DataSource, W: PointWriter>(
     kept: Option<&KeptWindows>,
     batches: &mut Batches<'_, W>,
 ) -> Result<Annotations> {
-    let (plan, annotations) = prepare(source, statement, context).await?;
+    let (plan, mut annotations) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
-    let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
+    let mut fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
+    let former_integers =
+        Vec::from_iter(annotations.former_integers.iter().map(|at| (*at, fields[*at].clone())));
+    fields.extend(former_integers.iter().map(|column| column.1.clone()));
+    let catalog = Catalog { source, context: &context.query };
+    let mut integers = IntegerTargets::new(catalog, resolve_policy(source, target)?, former_integers);
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, target, &context.query));
     let mut charge = context.query.charge();
     let mut copy = CopyCheck::new(statement, &plan, context);
@@ -122,7 +130,7 @@ async fn add_rows<D: DataSource, W: PointWriter>(
         if batch.times.is_empty() {
             continue;
         }
-        let tag_columns = batch.columns.split_off(fields.len());
+        let tag_columns = batch.columns.split_off(plan.names.len());
         let measurement = match &target.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),
             _ => batch.series.name.clone(),
@@ -131,6 +139,9 @@ async fn add_rows<D: DataSource, W: PointWriter>(
         charge.cover(charge.chunk_share(WRITE_COPIES * bytes))?;
         if let Some(filter) = &mut filter {
             Box::pin(filter.apply(&mut batch, &measurement, source, context)).await?;
+        }
+        if fields.len() > plan.names.len() {
+            Box::pin(integers.split(&mut batch, &measurement)).await?;
         }
         let tags: Vec<(Vec<u8>, Vec<u8>)> = plan
             .dimensions
@@ -160,6 +171,12 @@ async fn add_rows<D: DataSource, W: PointWriter>(
             context.query.consume_cpu_budget(SERIES_NS).await?;
         }
     }
+    annotations.warning = integers.truncated.map(|name| {
+        format!(
+            "{name} was truncated in the shard groups that already store it as an integer; to keep its \
+             fraction there, write it under another name, or use DROP FIELD first"
+        )
+    });
     Ok(annotations)
 }
 

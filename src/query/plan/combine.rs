@@ -21,6 +21,7 @@ use crate::bind::types::Type;
 use crate::error::{Result, bail};
 use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
+use crate::functions::schedule::Schedule;
 use crate::functions::table::Function;
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
 
@@ -36,7 +37,7 @@ impl Planner<'_> {
         }
         // The calls on one member of a join share a part, unless they read earlier points.
         let (mut positions, mut types, mut is_point_time) = (HashMap::new(), Vec::new(), Vec::new());
-        let mut groups = Vec::<(Option<usize>, Vec<Typed>)>::new();
+        let mut groups = Vec::<(Option<(usize, bool)>, Vec<Typed>)>::new();
         for call in fields.iter().flat_map(Typed::calls) {
             self.consume_cpu_budget(2).await?;
             if *positions.entry(call).or_insert(types.len()) < types.len() {
@@ -49,7 +50,9 @@ impl Planner<'_> {
             let is_shared = !select.fill.is_carry()
                 && !call.is_nested()
                 && !call.contains(|it| it.function().is_some_and(needs_own_scan));
-            let member = is_shared.then(|| call.columns().find_map(|column| column.member).unwrap_or(0));
+            let member = is_shared.then(|| {
+                call.columns().find_map(|it| Some((it.member?, it.is_repeated))).unwrap_or_default()
+            });
             match groups.iter_mut().find(|group| is_shared && group.0 == member) {
                 Some((_, calls)) => calls.push(call.clone()),
                 None => {
@@ -59,9 +62,16 @@ impl Planner<'_> {
             }
         }
         let (mut plan, mut parts) = (self.empty_plan(dimensions), Vec::new());
-        for (_, calls) in groups {
-            let indexes = calls.iter().map(|call| positions[call]).collect();
-            parts.push(self.plan_part(&mut plan, select.selecting(calls), indexes, partial_interval).await?);
+        let tags = select.tags_of_parts(groups.iter().map(|group| &group.1[0]), &plan.dimensions)?;
+        for ((_, calls), only_tags) in groups.into_iter().zip(tags) {
+            let calls_at = calls.iter().map(|call| positions[call]).collect();
+            let dimensions = match &only_tags {
+                Some(tags) => tags.iter().map(|at| plan.dimensions[*at].clone()).collect(),
+                None => plan.dimensions.clone(),
+            };
+            let part =
+                self.plan_part(&mut plan, select.selecting(calls), dimensions, partial_interval).await?;
+            parts.push(Part { calls: calls_at, only_tags, ..part });
         }
         let mut column = |expr: &Typed| {
             Some(ScanExpr::column(match &expr.node {
@@ -90,32 +100,40 @@ impl Planner<'_> {
         Ok(Plan { operator, fill: select.fill, is_point_time, ..plan })
     }
 
-    /// Adds the sources that compute the calls of `select`, whose indexes are `calls`, to the plan.
+    /// Adds the sources that compute the calls of `select` to the plan. The caller completes the part.
     async fn plan_part(
         &self,
         plan: &mut Plan,
         mut select: BoundSelect,
-        calls: Vec<usize>,
+        mut dimensions: Vec<String>,
         partial_interval: Option<Interval>,
     ) -> Result<Part> {
-        let (call, mut dimensions) = (select.fields[0].clone(), plan.dimensions.clone());
+        let call = select.fields[0].clone();
+        let part = |kind, source, earlier| Part { kind, calls: Vec::new(), source, earlier, only_tags: None };
         if call.is_nested() || (select.fill.is_carry() && call.args[0].function().is_some()) {
             let (select, kind) = self.select.nested_part(&call);
-            return Ok(Part {
-                kind,
-                calls,
-                source: self.add_source(plan, &select, dimensions).await?,
-                earlier: None,
-            });
+            return Ok(part(kind, self.add_source(plan, &select, dimensions).await?, None));
         }
+        // Like `integral`, it reads the points of a group as one sequence, and only those in the time range.
+        let is_integral = call.function() == Some(Function::ScheduledIntegral);
         let (last, max_age) =
             (Typed::call(Function::Last, vec![call.args[0].clone()]), max_age(&call, select.fill));
         let kind = if !self.select.date_parts.is_empty() {
             select = select.into_raw();
             by_date_parts(&mut select, partial_interval)
         } else if call.function().is_some_and(Function::is_counter) {
-            dimensions = select.with_stored_tags(dimensions)?;
-            counter(&mut select, &call, max_age)?
+            if !is_integral {
+                dimensions = select.with_stored_tags(dimensions)?;
+                select.check_single_origin(&[&call.args[0]])?;
+            }
+            let mut steps = None;
+            if let Some(condition) = call.step_condition() {
+                steps = Some(Box::new(
+                    Box::pin(self.plan_step_condition(plan, &select, condition, &dimensions)).await?,
+                ));
+            }
+            let (function, schedule) = counter(&mut select, &call, max_age)?;
+            PartKind::Counter(function, schedule.map(Box::new), steps)
         } else if select.fill.is_carry() {
             select.fields.push(last.clone());
             select.fill = Fill::None;
@@ -137,16 +155,14 @@ impl Planner<'_> {
         } else {
             PartKind::Results
         };
-        let (mut earlier, Windows { start, end, .. }) = (None, select.windows);
-        let looks_back = matches!(kind, PartKind::Counter(..)) || self.select.fill.is_carry();
-        if looks_back && !select.reads_subquery() && (MIN_TIME + 1..=end).contains(&start) {
-            let mut before = select.selecting(vec![last]).into_raw();
-            let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
-            (before.windows.start, before.windows.end) = (oldest, start - 1);
+        let looks_back =
+            (matches!(kind, PartKind::Counter(..)) && !is_integral) || self.select.fill.is_carry();
+        let mut earlier = None;
+        if let Some(before) = looks_back.then(|| select.last_before_range(&call.args[0], max_age)).flatten() {
             earlier =
                 Some(self.add_source(plan, &before, before.with_stored_tags(dimensions.clone())?).await?);
         }
-        Ok(Part { kind, calls, source: self.add_source(plan, &select, dimensions).await?, earlier })
+        Ok(part(kind, self.add_source(plan, &select, dimensions).await?, earlier))
     }
 
     pub(super) async fn add_source(
@@ -158,6 +174,45 @@ impl Planner<'_> {
         let count = dimensions.len();
         plan.push_source(Box::pin(self.for_select(select).plan_rows(dimensions, count)).await?);
         Ok(plan.sources.len() - 1)
+    }
+}
+
+impl BoundSelect {
+    /// Returns [`Part::only_tags`] for the parts that begin with these calls.
+    fn tags_of_parts<'a>(
+        &self,
+        calls: impl Iterator<Item = &'a Typed>,
+        dimensions: &[String],
+    ) -> Result<Vec<Option<Vec<usize>>>> {
+        // The tags that the measurements of each call have. `None` if it is not repeated, or reads none.
+        let stored = Vec::from_iter(calls.map(|call| {
+            let is_read = |at: usize| call.columns().any(|it| it.is_repeated && it.place_in(at).is_some());
+            let sources =
+                self.sources.iter().enumerate().filter(|it| self.join_name.is_some() && is_read(it.0));
+            let measurements = Vec::from_iter(sources.flat_map(|it| it.1.relation.measurements()));
+            let is_stored = |key: &str| {
+                measurements.iter().any(|it| it.schema.tag_keys.iter().any(|it| it == key.as_bytes()))
+            };
+            let has_tag = |name: &String| match self.computed_tags.iter().find(|tag| tag.name == *name) {
+                Some(tag) => {
+                    tag.value.columns().next().is_none() || tag.value.columns().any(|it| is_stored(&it.name))
+                }
+                None => is_stored(name),
+            };
+            (!measurements.is_empty()).then(|| Vec::from_iter(dimensions.iter().map(has_tag)))
+        }));
+        let kept = |own: &Vec<bool>| {
+            let is_lacked = |at: &usize| !own[*at] && stored.iter().flatten().any(|other| other[*at]);
+            Some(Vec::from_iter((0..dimensions.len()).filter(|at| !is_lacked(at))))
+                .filter(|it| it.len() < own.len())
+        };
+        if stored.iter().flatten().next().is_some() && stored.iter().flatten().all(|own| kept(own).is_some())
+        {
+            bail!(
+                "the groups of the join can never match, because no measurement has all of the GROUP BY tags"
+            );
+        }
+        Ok(stored.iter().map(|own| own.as_ref().and_then(kept)).collect())
     }
 }
 
@@ -185,18 +240,26 @@ fn by_date_parts(select: &mut BoundSelect, partial_interval: Option<Interval>) -
 }
 
 /// Makes `select` return the segments, or else the points, that a counter function reads.
-fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Result<PartKind> {
-    let argument = call.args[0].clone();
-    select.check_single_origin(&[&argument])?;
-    let schedule = select.take_schedule(call)?;
+fn counter(
+    select: &mut BoundSelect,
+    call: &Typed,
+    max_age: Option<i64>,
+) -> Result<(CounterFunction, Option<Schedule>)> {
+    let (argument, schedule) = (call.args[0].clone(), select.take_schedule(call)?);
     let resolution = schedule.as_ref().map(|schedule| schedule.resolution);
+    let unit = call.integer_argument(1).unwrap_or(SECOND);
+    let tolerance_at = |at: usize| match call.args.get(at).map(|it| &it.node) {
+        Some(Node::Integer(value)) => *value as f64,
+        Some(Node::Float(bits)) => f64::from_bits(*bits),
+        _ => 0.0,
+    };
     let function = match (call.function(), select.input_end()) {
-        (Some(Function::Increase), _) => CounterFunction::Increase,
-        (Some(Function::Rate), _) => {
-            CounterFunction::Rate { unit: call.integer_argument(1).unwrap_or(SECOND) }
-        }
+        (Some(Function::Increase), _) => CounterFunction::Increase { tolerance: tolerance_at(1) },
+        (Some(Function::Rate), _) => CounterFunction::Rate { unit, tolerance: tolerance_at(2) },
+        (Some(Function::ScheduledIntegral), _) => CounterFunction::Integral { unit },
         (_, None) => bail!(
-            "time_weighted_mean() needs sources that end at the same time; set the end in the outer WHERE"
+            "a time-weighted function needs sources that end at the same time; set the end in the outer \
+             WHERE"
         ),
         (_, Some(end)) => {
             let (start, mut end) = (select.windows.start, end.saturating_add(1));
@@ -207,17 +270,22 @@ fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Resu
                     select.narrow((MIN_TIME, end));
                 }
             }
-            CounterFunction::TimeWeightedMean(Hold::new(select.now, (start, end), max_age))
+            let hold = Hold::new(select.now, (start, end), max_age);
+            match call.function() {
+                Some(Function::TimeWeightedSum) => CounterFunction::TimeWeightedSum { hold, unit },
+                _ => CounterFunction::TimeWeightedMean(hold),
+            }
         }
     };
-    match segment_windows(select, [resolution, max_age]) {
+    let has_segments = function.can_read_segments() && call.step_condition().is_none();
+    match segment_windows(select, [resolution, max_age]).filter(|_| has_segments) {
         None => *select = select.selecting(vec![argument]).into_raw(),
         Some(windows) => {
             (select.windows, select.fill) = (windows, Fill::None);
             select.fields = vec![Typed::call(Function::Segment, vec![argument])];
         }
     }
-    Ok(PartKind::Counter(function, schedule.map(Box::new)))
+    Ok((function, schedule))
 }
 
 /// For `GROUP BY date_part()`, returns windows that each lie within one group, if the results of all
@@ -273,6 +341,10 @@ fn split_mean(expr: &Typed) -> Option<Typed> {
 /// Returns the shorter of the maximum ages that a call and its fill specify.
 fn max_age(call: &Typed, fill: Fill) -> Option<i64> {
     let of_fill = if let Fill::Carry { max_age } = fill { max_age } else { None };
-    let of_call = call.integer_argument(1).filter(|_| call.function() == Some(Function::TimeWeightedMean));
+    let of_call = match call.function() {
+        Some(Function::TimeWeightedMean) => call.integer_argument(1),
+        Some(Function::TimeWeightedSum) => call.integer_argument(2),
+        _ => None,
+    };
     of_fill.into_iter().chain(of_call).min()
 }

@@ -7,26 +7,103 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use tidemark_engine::scan::filter::IntegerDivision;
+use tidemark_engine::scan::request::Expr as ScanExpr;
 use tidemark_influxql::ast::{BinaryOp, balanced_tree};
 use tidemark_influxql::duration::{DAY, SECOND};
 
 use super::eval::ColumnExpr;
+use super::operators::{State, StepCondition};
+use super::planner::Planner;
+use super::tree::Plan;
 use crate::bind::tree::{BoundSelect, Node, Relation, Typed};
+use crate::bind::types::Type;
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
 use crate::functions::table::{Class, Function};
+use crate::window::{MIN_TIME, Windows};
 
 /// Returns the output columns of the source with index `at` that `exprs` read.
 fn outputs_read(exprs: &[&Typed], at: usize) -> BTreeSet<usize> {
     exprs.iter().flat_map(|expr| expr.columns()).filter_map(|column| column.place_in(at)).collect()
 }
 
+impl Planner<'_> {
+    /// Adds the sources of the fields in a step condition to the plan. `select` reads the counter, and groups
+    /// by `dimensions`.
+    pub(super) async fn plan_step_condition(
+        &self,
+        plan: &mut Plan,
+        select: &BoundSelect,
+        condition: &Typed,
+        dimensions: &[String],
+    ) -> Result<StepCondition> {
+        let (mut columns, mut states) = (Vec::new(), Vec::new());
+        for column in condition.find(|it| it.as_column().is_some()) {
+            if columns.contains(&column) {
+                continue;
+            }
+            columns.push(column);
+            let Some(stored) = column.as_column() else { continue };
+            let is_stored = (0..select.sources.len()).any(|at| stored.place_in(at).is_some());
+            let Some(kind) = column.kind.field_type().filter(|_| is_stored) else {
+                let is_tag = column.kind == Type::Tag;
+                states.push(State::Tag(dimensions.iter().position(|it| is_tag && *it == stored.name)));
+                continue;
+            };
+            self.count_parts(1)?;
+            let mut points = select.selecting(vec![column.clone()]).into_raw();
+            points.keep_only_tag_conditions();
+            let mut sources = Vec::new();
+            for source in points.last_before_range(column, None).iter().chain([&points]) {
+                sources.push(self.add_source(plan, source, dimensions.to_vec()).await?);
+            }
+            if !select.ascending {
+                sources.reverse();
+            }
+            states.push(State::Field(kind, sources));
+        }
+        let mut leaf = |it: &Typed| {
+            it.as_column().map(|_| ScanExpr::column(columns.iter().position(|column| *column == it)))
+        };
+        Ok(StepCondition {
+            condition: ColumnExpr::compile(condition, IntegerDivision::Float, &mut leaf)?,
+            states,
+        })
+    }
+}
+
 impl BoundSelect {
+    /// Returns a query for the last value of each series before the time range, unless none can be read.
+    pub(super) fn last_before_range(&self, value: &Typed, max_age: Option<i64>) -> Option<Self> {
+        let Windows { start, end, .. } = self.windows;
+        if self.reads_subquery() || !(MIN_TIME + 1..=end).contains(&start) {
+            return None;
+        }
+        let mut before = self.selecting(vec![Typed::call(Function::Last, vec![value.clone()])]).into_raw();
+        let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
+        (before.windows.start, before.windows.end) = (oldest, start - 1);
+        Some(before)
+    }
+
+    /// Removes the `AND` terms that depend on fields or on the time from the conditions.
+    fn keep_only_tag_conditions(&mut self) {
+        for (at, source) in self.sources.iter_mut().enumerate() {
+            let varies = |it: &Typed| match &it.node {
+                Node::Column(column) => column.place_in(at).is_some() && column.kind != Type::Tag,
+                node => matches!(node, Node::Time | Node::DatePart(_)),
+            };
+            let terms = source.condition.iter().flat_map(|it| it.operands(BinaryOp::And));
+            let terms = terms.filter(|term| !term.contains(varies)).cloned().collect();
+            source.condition = balanced_tree(terms, &|a, b| Typed::binary(BinaryOp::And, a, b)).map(Rc::new);
+        }
+    }
+
     /// Removes the `AND` terms that depend only on the time from the condition of a counter's `call`, and
     /// returns them. Durations are measured only to the second.
     pub(super) fn take_schedule(&mut self, call: &Typed) -> Result<Option<Schedule>> {
         let argument = &call.args[0];
-        let resolution_min = if call.function() == Some(Function::TimeWeightedMean) { SECOND } else { 1 };
+        let resolution_min =
+            if matches!(call.function(), Some(Function::Increase | Function::Rate)) { 1 } else { SECOND };
         // The sources of one argument share their condition, also in a join.
         let source =
             (0..self.sources.len()).find(|at| argument.columns().any(|it| it.place_in(*at).is_some()));
@@ -91,8 +168,8 @@ impl BoundSelect {
                     && let Some(name) = BTreeSet::from_iter(names).into_iter().find_map(|it| seen.replace(it))
                 {
                     bail!(
-                        "increase, rate and time_weighted_mean cannot read {} from several sources; use one \
-                         subquery with the function for each source",
+                        "increase, rate and time-weighted functions cannot read {} from several sources; use \
+                         one subquery with the function for each source",
                         String::from_utf8_lossy(name)
                     );
                 }
@@ -127,7 +204,8 @@ impl BoundSelect {
                     let stored = inner.with_stored_tags([&grouped[..], &inner.dimensions].concat())?;
                     if inner.has_limits() && stored.len() > grouped.len() + inner.dimensions.len() {
                         bail!(
-                            "increase, rate and time_weighted_mean need GROUP BY * in a subquery with limits"
+                            "increase, rate and time-weighted functions need GROUP BY * in a subquery with \
+                             limits"
                         );
                     }
                     keys.extend(stored);

@@ -3,7 +3,7 @@
 //!
 //! - [`plan`] builds the scans and their [`inputs`], the [`calls`] and the output columns ([`eval`]).
 //!   [`combine`], [`nested`], [`series`] and [`arrange`] build plans that read other plans.
-//! - [`subqueries`] decides how each query reads its subqueries.
+//! - [`subqueries`] decides how each query reads its subqueries, and [`empty_windows`] which of them fill.
 //! - [`pushdown`] decides which work the cores do.
 
 pub(crate) mod arrange;
@@ -12,6 +12,7 @@ pub(crate) mod combine;
 mod counters;
 pub(crate) mod date_parts;
 mod derived;
+mod empty_windows;
 pub(crate) mod eval;
 pub(crate) mod inputs;
 pub(crate) mod nested;

@@ -109,22 +109,29 @@ impl BoundSelect {
 }
 
 impl Planner<'_> {
-    /// Plans a query that calls `total`. Its source computes everything else, and the arguments of the calls.
-    pub(super) async fn plan_totals(&self, dimensions: Vec<String>) -> Result<Plan> {
+    /// Plans a query that calls `total` or `lag`. Its source computes everything else, and the arguments of the
+    /// calls.
+    pub(super) async fn plan_over_results(
+        &self,
+        dimensions: Vec<String>,
+        function: Function,
+    ) -> Result<Plan> {
         self.count_parts(1)?;
         let is_operand = |it: &Typed| {
             it.function().is_some()
-                || matches!(it.node, Node::GroupTag(_))
+                || it.is_lag()
+                || matches!(it.node, Node::GroupTag(_) | Node::Column(_))
                 || (matches!(it.node, Node::DatePart(_)) && !self.select.date_parts.is_empty())
         };
-        // Each operand has a column of the source. That of a total holds its argument at first.
-        let (mut positions, mut fields, mut summed) = (HashMap::new(), Vec::new(), Vec::new());
+        // Each operand has a column of the source. That of a call holds its argument at first.
+        let (mut positions, mut fields, mut replaced) = (HashMap::new(), Vec::new(), Vec::new());
         let mut plan = self.empty_plan(dimensions.clone());
         for field in &self.select.fields {
             for operand in field.find(is_operand) {
                 positions.entry(operand).or_insert_with(|| {
-                    summed.extend(operand.is_total().then_some(fields.len()));
-                    fields.push(if operand.is_total() { &operand.args[0] } else { operand }.clone());
+                    let is_replaced = operand.node == Node::Call(function);
+                    replaced.extend(is_replaced.then_some(fields.len()));
+                    fields.push(if is_replaced { &operand.args[0] } else { operand }.clone());
                     fields.len() - 1
                 });
             }
@@ -135,7 +142,10 @@ impl Planner<'_> {
             plan.outputs.push(Output::Computed(Box::new(output)));
             self.consume_cpu_budget(3).await?;
         }
-        self.add_source(&mut plan, &self.select.computing(fields), dimensions).await?;
-        Ok(Plan { operator: Operator::Totals(summed), ..plan })
+        let source = BoundSelect { is_raw: self.select.is_raw, ..self.select.computing(fields) };
+        self.add_source(&mut plan, &source, dimensions).await?;
+        let operator =
+            if function == Function::Lag { Operator::Lags(replaced) } else { Operator::Totals(replaced) };
+        Ok(Plan { operator, ..plan })
     }
 }

@@ -24,6 +24,8 @@ pub(crate) enum Operator {
     Regroup(Regrouping),
     /// Replaces these columns of the source with their sums over all series.
     Totals(Vec<usize>),
+    /// Replaces these columns of the source with their latest earlier value in the series.
+    Lags(Vec<usize>),
 }
 
 #[derive(Debug, Clone)]
@@ -73,6 +75,25 @@ pub(crate) struct Part {
     /// Indexes into the plan's sources. `earlier` returns each series' last point before the time range.
     pub source: usize,
     pub earlier: Option<usize>,
+    /// Set if the sources group by only these of the plan's dimensions. Each result then applies to all groups
+    /// that agree with it.
+    pub only_tags: Option<Vec<usize>>,
+}
+
+/// The argument of `increase` or `rate` that selects steps.
+#[derive(Debug, Clone)]
+pub(crate) struct StepCondition {
+    /// Its columns are the `states`.
+    pub condition: ColumnExpr,
+    pub states: Vec<State>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum State {
+    /// A dimension of the part's source, if it has the tag.
+    Tag(Option<usize>),
+    /// The plan's sources that return the field for consecutive time ranges, in the query's direction.
+    Field(FieldType, Vec<usize>),
 }
 
 #[derive(Debug, Clone)]
@@ -86,7 +107,7 @@ pub(crate) enum PartKind {
     /// The source returns the input of each function, which has the given type.
     ByDateParts(Vec<(Reduce, FieldType)>),
     /// The source returns the points, or the encoded segments, of each stored series.
-    Counter(CounterFunction, Option<Box<Schedule>>),
+    Counter(CounterFunction, Option<Box<Schedule>>, Option<Box<StepCondition>>),
     /// The source returns the result and the last raw value of each window. The source at index
     /// `last_times` returns those raw values with their own timestamps: all of them if there is a maximum
     /// age, and otherwise those of a forecast.

@@ -25,6 +25,7 @@ use super::tree::{MeasurementScan, Output, Plan, PlannedSource, RowOrder, ScanCo
 use crate::bind::scan_filter::{split_condition, text};
 use crate::bind::tree::{BoundSelect, InputColumn, Node, Relation, RowLimits, StoredMeasurement, Typed};
 use crate::bind::types::Type;
+use crate::compile::Dialect;
 use crate::context::QueryContext;
 use crate::error::{Result, bail};
 use crate::functions::fill::fill_value;
@@ -36,13 +37,16 @@ pub(crate) async fn plan(
     context: &QueryContext,
     mut support: ScanSupport,
 ) -> Result<Plan> {
+    let has_fills = select.dialect == Dialect::Extended && select.reads_subquery();
+    let pruned = has_fills.then(|| Box::new(select.without_needless_fills(&[])));
+    let select = pruned.as_deref().unwrap_or(select);
     let count = select.dimensions.len();
     let planner = Planner { select, outermost_dimension_count: count, context, part_count: &Cell::new(0) };
     let mut plan = planner.plan(select.dimensions.clone(), count).await?;
     plan_subqueries(&mut plan, context.limits().windows_max());
     context.yield_if_due().await?;
     // `max-select-point` counts the points that reach the coordinator.
-    support.is_extended &= context.limits().points_max == 0;
+    support.has_extended_scans &= context.limits().points_max == 0;
     push_down_functions(&mut plan, support);
     Ok(plan)
 }
@@ -82,6 +86,9 @@ impl Planner<'_> {
             None if !self.select.series_order.is_empty() => {
                 Box::pin(self.plan_ranked(dimensions, outer_dimension_count)).await
             }
+            None if self.select.is_reversed() => {
+                Box::pin(self.plan_reversed(dimensions, outer_dimension_count)).await
+            }
             None if self.select.is_arranged() && !self.select.is_streamed() => {
                 Box::pin(self.plan_arranged(dimensions, outer_dimension_count)).await
             }
@@ -95,8 +102,10 @@ impl Planner<'_> {
         dimensions: Vec<String>,
         outer_dimension_count: usize,
     ) -> Result<Plan> {
-        if self.select.has_totals() {
-            return Box::pin(self.plan_totals(dimensions)).await;
+        if self.select.has_lags() {
+            return Box::pin(self.plan_over_results(dimensions, Function::Lag)).await;
+        } else if self.select.has_totals() {
+            return Box::pin(self.plan_over_results(dimensions, Function::Total)).await;
         } else if self.select.is_combined {
             return Box::pin(self.plan_combined(dimensions)).await;
         } else if !self.select.computed_tags.is_empty() {
@@ -276,7 +285,9 @@ impl Planner<'_> {
         // The subquery groups by the outer query's tags, then by its own. A subquery without function calls,
         // LIMIT, OFFSET or fill(previous) can ignore its own GROUP BY tags, because its rows are merged in
         // time order for each outer tag set either way.
+        let picks_series = inner.picks_own_series();
         let is_ungrouped = inner.is_raw
+            && !picks_series
             && !inner.is_arranged()
             && (inner.limits.limit, inner.limits.offset) == (0, 0)
             && inner.fill != Fill::Previous
@@ -307,11 +318,17 @@ impl Planner<'_> {
         let filter =
             condition.map(|it| ColumnExpr::compile(it, IntegerDivision::Integer, &mut leaf)).transpose()?;
         inner.widen((outer.windows.start, outer.windows.end), only_for.unwrap_or(outer.read_range));
-        // SLIMIT and SOFFSET take effect in the innermost query, which reads the series. As each subquery is
-        // planned, the values of its outer query are added to its own.
+        // As in InfluxDB, SLIMIT and SOFFSET take effect in the innermost query, which reads the series. As
+        // each subquery is planned, the values of its outer query are added to its own.
         inner.limits.slimit = inner.limits.slimit.saturating_add(outer.slimit);
         inner.limits.soffset = inner.limits.soffset.saturating_add(outer.soffset);
-        let plan = self.for_select(&inner).plan(dimensions, outer.dimensions.len()).await?;
+        if picks_series && !dimensions.is_sorted() {
+            inner.rank_by_tags(&dimensions);
+        }
+        let outermost_dimension_count =
+            if picks_series { dimensions.len() } else { self.outermost_dimension_count };
+        let planner = Planner { outermost_dimension_count, ..self.for_select(&inner) };
+        let plan = planner.plan(dimensions, outer.dimensions.len()).await?;
         Ok(Some(PlannedSource::Subquery(Box::new(SubquerySource {
             plan,
             filter,

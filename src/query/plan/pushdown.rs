@@ -37,7 +37,7 @@ pub(crate) enum Reduction {
 #[derive(Clone, Copy)]
 pub(crate) struct ScanSupport {
     /// Summaries, candidates and derivations.
-    pub is_extended: bool,
+    pub has_extended_scans: bool,
     /// Integer sums with carries, which a mean needs.
     pub has_exact_sums: bool,
 }
@@ -53,7 +53,7 @@ pub(super) fn push_down_functions(plan: &mut Plan, support: ScanSupport) {
     let stops_early =
         plan.rows_needed() < u64::MAX && plan.dimensions.is_empty() && plan.windows.interval.is_some();
     plan.pushdown = choose(plan, support)
-        .filter(|pushdown| !pushdown.may_fall_back || (support.is_extended && !stops_early));
+        .filter(|pushdown| !pushdown.may_fall_back || (support.has_extended_scans && !stops_early));
 }
 
 fn choose(plan: &Plan, support: ScanSupport) -> Option<Pushdown> {

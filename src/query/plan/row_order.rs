@@ -64,7 +64,7 @@ impl Plan {
                     false => is_windowed(source),
                 }
             }),
-            Operator::Rank(_) | Operator::Totals(_) => {
+            Operator::Rank(_) | Operator::Totals(_) | Operator::Lags(_) => {
                 self.subqueries().take(1).all(Self::has_one_row_per_window)
             }
             _ => !self.calls.is_empty() && is_windowed(self),

@@ -7,7 +7,7 @@ use tidemark_influxql::ast::{BinaryOp, Fill};
 use super::operators::{Operator, Ranking, Regrouping, TagOrigin};
 use super::planner::Planner;
 use super::tree::{CallNode, Plan};
-use crate::bind::tree::{BoundSelect, InputColumn, RowLimits, SeriesKey, Typed};
+use crate::bind::tree::{BoundSelect, BoundSource, InputColumn, Relation, RowLimits, SeriesKey, Typed};
 use crate::bind::types::Type;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
@@ -40,10 +40,32 @@ impl Planner<'_> {
         let mut plan = self.ranking(rows, Ranking { keys, restores_order: false });
         if !values.is_empty() {
             self.count_parts(1)?;
+            if select.ranks_rows {
+                let (limits, order, outer_ascending) =
+                    (RowLimits::default(), Vec::new(), Some(select.ascending));
+                let rows = BoundSelect { limits, order, outer_ascending, ..unranked.clone() };
+                let sources =
+                    vec![BoundSource { relation: Relation::Subquery(Rc::new(rows)), condition: None }];
+                unranked =
+                    BoundSelect { sources, computed_tags: Vec::new(), ..unranked.selecting(Vec::new()) };
+            }
             unranked.date_parts.clear();
             self.add_source(&mut plan, &unranked.into_raw().computing(values), dimensions).await?;
         }
         Ok(Plan { outer_dimension_count, ascending, fill, ..plan })
+    }
+
+    /// Plans a subquery in its own direction. A ranking without keys makes the outer query sort its rows.
+    pub(super) async fn plan_reversed(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimension_count: usize,
+    ) -> Result<Plan> {
+        let (alone, count) = (BoundSelect { outer_ascending: None, ..self.select.clone() }, dimensions.len());
+        let rows = Box::pin(self.for_select(&alone).plan(dimensions, count)).await?;
+        let (fill, plan) =
+            (rows.fill, self.ranking(rows, Ranking { keys: Vec::new(), restores_order: false }));
+        Ok(Plan { outer_dimension_count, ascending: !alone.ascending, fill, slimit: 0, soffset: 0, ..plan })
     }
 
     fn ranking(&self, rows: Plan, ranking: Ranking) -> Plan {

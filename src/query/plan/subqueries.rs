@@ -37,7 +37,7 @@ fn choose_orders(plan: &mut Plan, wanted: RowOrder, windows_max: u64) {
     use RowOrder::{BySeries, Listed, Time};
     let wanted = match plan.operator {
         _ if !plan.reads_subquery() => return,
-        Operator::Combine(_) | Operator::Regroup(_) => Time,
+        Operator::Combine(_) | Operator::Regroup(_) | Operator::Lags(_) => Time,
         Operator::Arrange(_) | Operator::Rank(_) | Operator::Totals(_) => Listed,
         // These clauses must pick the same rows for every reader.
         _ if plan.calls.is_empty() && (plan.limit > 0 || plan.offset > 0 || plan.fill == Fill::Previous) => {

@@ -35,7 +35,8 @@ pub(crate) struct Plan {
     pub dimensions: Vec<String>,
     /// The number of leading `dimensions` that the outer query groups by, or all if there is none.
     pub outer_dimension_count: usize,
-    /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
+    /// The number of leading `dimensions` whose tag sets SLIMIT counts. In InfluxQL, they are those of the
+    /// outermost query.
     pub outermost_dimension_count: usize,
     /// The computed tags that sort as numbers.
     pub numeric_tags: Vec<(String, FieldType)>,

@@ -3,7 +3,7 @@
 use super::limits::values_within_a_mebibyte;
 use super::*;
 use crate::check_continuous_query;
-use crate::compile::has_newer_syntax;
+use crate::compile::Syntax;
 use crate::error::QueryError;
 use crate::tag_filter::tag_filter;
 
@@ -50,11 +50,10 @@ fn queries_return_the_documented_rows_and_survive_formatting() {
         assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
         let select = parse(query);
         assert_eq!(parse(&select.to_string()["SELECT ".len()..]), select);
-        assert!(has_newer_syntax(&select), "{query}");
+        assert_eq!(Syntax::of(&select), Syntax::Level5, "{query}");
     }
-    assert!(!has_newer_syntax(&parse(
-        "abs(a - b), max((v)) FROM m WHERE time > now() GROUP BY time(1m, now())"
-    )));
+    let plain = "abs(a - b), max((v)) FROM m WHERE time > now() AND a IN (1, 2) GROUP BY time(1m, now())";
+    assert_eq!(Syntax::of(&parse(plain)), Syntax::InfluxQl);
 }
 
 #[test]

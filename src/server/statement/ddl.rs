@@ -14,6 +14,7 @@ use tidemark_meta::{
     RetentionPolicyChange, RetentionPolicySpec, ShardOwner, SubscriptionMode as MetaSubscriptionMode,
     WriteLimitsChange,
 };
+use tidemark_query::compile::Syntax;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::ResultSink;
 use tidemark_query::show::meta::ClusterStatus;
@@ -233,8 +234,12 @@ pub(crate) async fn create_continuous_query(
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
     // Any node may become the leader, which runs the query.
-    if !meta.supports(Feature::NewerQuerySyntax) && tidemark_query::compile::has_newer_syntax(&create.select)
-    {
+    let needed = match Syntax::of(&create.select) {
+        Syntax::InfluxQl | Syntax::Level4 => None,
+        Syntax::Level5 => Some(Feature::NewerQuerySyntax),
+        Syntax::Level6 => Some(Feature::MeterFunctions),
+    };
+    if needed.is_some_and(|feature| !meta.supports(feature)) {
         return Err(MetaError::UpgradeIncomplete.into());
     }
     let warning = tidemark_query::check_continuous_query(&create.select, now)?;

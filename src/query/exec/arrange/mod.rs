@@ -85,7 +85,14 @@ impl<'a> ArrangeStream<'a> {
     async fn next_streamed(&mut self) -> Result<Option<RowBatch>> {
         let plan = self.plan;
         let (rows_end, series_end) = (end_of(plan.offset, plan.limit), end_of(plan.soffset, plan.slimit));
+        // The rest of the only series need not be read.
+        let is_full = |it: &Self| {
+            it.streamed.as_ref().is_some_and(|(_, rows)| *rows >= rows_end)
+                && plan.dimensions.is_empty()
+                && plan.reads_one_measurement()
+        };
         while self.series_count <= series_end
+            && !is_full(self)
             && let Some(mut batch) = self.next_filtered(None).await?
         {
             let before = self

@@ -29,13 +29,17 @@ use crate::functions::counter::CounterFunction;
 use crate::functions::fill::fill_columns;
 use crate::functions::schedule::SelectedTime;
 use crate::plan::Plan;
-use crate::plan::operators::{Combination, Part, PartKind};
+use crate::plan::operators::{Combination, Part, PartKind, State};
 use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 
 /// The values of the date parts in GROUP BY.
 type DateKey = Vec<i64>;
+/// The results of each call of one part for one group.
+type PartResults = Vec<(DateKey, Vec<Points>)>;
 
+/// The memory of a group in a half-full tree, without its tags and results.
+const GROUP_BYTES: u64 = 256;
 /// Estimated fixed cost per call and date key, in nanoseconds.
 const CALL_NS: u64 = 200;
 
@@ -44,6 +48,9 @@ pub(crate) struct CombineStream<'a> {
     plan: &'a Plan,
     combination: &'a Combination,
     inputs: Vec<PartInput<'a>>,
+    /// The results of the parts that lack some tags, by the index of the part and its own tags.
+    repeated: BTreeMap<(usize, Vec<Vec<u8>>), PartResults>,
+    repeated_memory: Reservation<QueryContext>,
     context: QueryContext,
     output: OutputQueue,
 }
@@ -60,7 +67,7 @@ impl<'a> CombineStream<'a> {
         let open = |source: usize| Cursor::new(sources[source].open(storage, &context, seed));
         let open_slices = |at: usize| SliceCursor::new(sources[at].open(storage, &context, seed));
         let open_part = |part: &'a Part| {
-            let PartKind::Counter(function, ref schedule) = part.kind else {
+            let PartKind::Counter(function, ref schedule, ref steps) = part.kind else {
                 let last_times = match part.kind {
                     PartKind::Carry { last_times, .. } => last_times.map(open),
                     _ => None,
@@ -72,7 +79,7 @@ impl<'a> CombineStream<'a> {
             let source = open_slices(part.source);
             let sources = match (part.earlier, function) {
                 (None, _) => vec![source],
-                (Some(at), CounterFunction::Increase | CounterFunction::Rate { .. }) => {
+                (Some(at), CounterFunction::Increase { .. } | CounterFunction::Rate { .. }) => {
                     let part_count = combination.parts.len();
                     let lookback = Lookback::new(source, sources[at], storage, context.clone(), part_count);
                     vec![SliceCursor::new(lookback)]
@@ -81,10 +88,16 @@ impl<'a> CombineStream<'a> {
                 (Some(at), _) => vec![source, open_slices(at)],
             };
             let selected_time = schedule.as_deref().map(|it| SelectedTime::new(it, plan.windows, &context));
-            PartInput::Counter(Box::new(CounterInput { function, sources, selected_time }))
+            let open_state = |state: &State| match state {
+                State::Tag(_) => Vec::new(),
+                State::Field(_, sources) => sources.iter().copied().map(open_slices).collect(),
+            };
+            let steps = steps.as_deref().map(|it| (it, it.states.iter().map(open_state).collect()));
+            PartInput::Counter(Box::new(CounterInput { function, sources, selected_time, steps }))
         };
         let inputs = combination.parts.iter().map(open_part).collect();
-        Self { plan, combination, inputs, context, output: OutputQueue::default() }
+        let (repeated, repeated_memory) = (BTreeMap::new(), Reservation::new(&context));
+        Self { plan, combination, inputs, repeated, repeated_memory, context, output: OutputQueue::default() }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
@@ -97,30 +110,40 @@ impl<'a> CombineStream<'a> {
         }
     }
 
+    /// Returns the next group of the parts that have all tags. The first call reads the other parts to their end.
     async fn next_group(&mut self) -> Result<Option<SeriesId>> {
-        let (mut groups, width) = (Vec::new(), self.plan.dimensions.len());
-        let group = |name: &[u8], tags| SeriesId {
-            name: self.combination.name.as_deref().unwrap_or(name).to_vec(),
-            tags,
-        };
-        for input in &mut self.inputs {
-            match input {
-                PartInput::Rows(input) => {
-                    for source in input.cursors() {
-                        groups.extend(
-                            source.peek().await?.map(|it| group(&it.name, it.tags[..width].to_vec())),
-                        );
-                    }
-                }
-                PartInput::Counter(input) => {
-                    for source in &mut input.sources {
-                        let Some(head) = source.peek().await? else { continue };
-                        groups.push(group(head.name(), head.tags().take(width).map(Vec::from).collect()));
-                    }
-                }
+        let (plan, combination, context) = (self.plan, self.combination, &self.context);
+        let (name, mut groups) = (combination.name.as_deref(), Vec::new());
+        for (at, (part, input)) in combination.parts.iter().zip(&mut self.inputs).enumerate() {
+            let Some(tags) = &part.only_tags else {
+                groups.extend(input.next_group(name, plan.dimensions.len(), plan.ascending).await?);
+                continue;
+            };
+            while let Some(group) = input.next_group(name, tags.len(), plan.ascending).await? {
+                let results =
+                    PartReader { plan, combination, part, group: &group, context }.read(input).await?;
+                let bytes =
+                    results.iter().flat_map(|it| &it.1).map(|it| it.bytes() + size_of::<Points>() as u64);
+                let tag_bytes = group.tags.iter().map(|it| (size_of_val(it) + it.len()) as u64);
+                self.repeated_memory.grow(GROUP_BYTES + bytes.chain(tag_bytes).sum::<u64>())?;
+                self.repeated.insert((at, group.tags), results);
+                context.consume_cpu_budget(CALL_NS).await?;
             }
         }
-        Ok(if self.plan.ascending { groups.into_iter().min() } else { groups.into_iter().max() })
+        Ok(if plan.ascending { groups.into_iter().min() } else { groups.into_iter().max() })
+    }
+
+    /// Returns a copy of the results that a part without some tags has for a group.
+    async fn repeat(&self, part: usize, tags: &[usize], group: &SeriesId) -> Result<PartResults> {
+        let (key, mut copy) = ((part, tags.iter().map(|at| group.tags[*at].clone()).collect()), Vec::new());
+        for (key, calls) in self.repeated.get(&key).into_iter().flatten() {
+            let mut copies = Vec::from_iter(calls.iter().map(|it| it.with_same_types(it.times.len())));
+            for (to, from) in copies.iter_mut().zip(calls) {
+                to.append_in_steps(from, 0..from.times.len(), &self.context).await?;
+            }
+            copy.push((key.clone(), copies));
+        }
+        Ok(copy)
     }
 
     async fn compute(&mut self, group: Rc<SeriesId>) -> Result<()> {
@@ -128,9 +151,13 @@ impl<'a> CombineStream<'a> {
         let types = &combination.types;
         let mut results: BTreeMap<DateKey, Vec<Points>> = BTreeMap::new();
         let mut memory = Reservation::new(&context);
-        for (part, input) in combination.parts.iter().zip(&mut self.inputs) {
+        for (at, part) in combination.parts.iter().enumerate() {
             let reader = PartReader { plan, combination, part, group: &group, context: &context };
-            for (key, points) in reader.read(input).await? {
+            let part_results = match &part.only_tags {
+                None => reader.read(&mut self.inputs[at]).await?,
+                Some(tags) => Box::pin(self.repeat(at, tags, &group)).await?,
+            };
+            for (key, points) in part_results {
                 let calls = results
                     .entry(key)
                     .or_insert_with(|| types.iter().map(|kind| Points::empty(*kind, &[])).collect());

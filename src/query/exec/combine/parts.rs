@@ -17,7 +17,7 @@ use crate::exec::input_batch::cast;
 use crate::exec::row_stream::Cursor;
 use crate::exec::select_stream::window_limit_error;
 use crate::functions::Points;
-use crate::functions::counter::Hold;
+use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::fill::{StringCopies, WindowFiller, fill_each};
 use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::steps::collect;
@@ -33,6 +33,33 @@ pub(super) const ROW_NS: u64 = 30;
 pub(super) enum PartInput<'a> {
     Rows(Box<RowInput<'a>>),
     Counter(Box<CounterInput<'a>>),
+}
+
+impl PartInput<'_> {
+    /// Returns the group of the next rows, which has the first `width` tags. `name` is that of a join.
+    pub(super) async fn next_group(
+        &mut self,
+        name: Option<&[u8]>,
+        width: usize,
+        ascending: bool,
+    ) -> Result<Option<SeriesId>> {
+        let mut groups = Vec::new();
+        let group = |own: &[u8], tags| SeriesId { name: name.unwrap_or(own).to_vec(), tags };
+        match self {
+            Self::Rows(input) => {
+                for source in input.cursors() {
+                    groups.extend(source.peek().await?.map(|it| group(&it.name, it.tags[..width].to_vec())));
+                }
+            }
+            Self::Counter(input) => {
+                for source in &mut input.sources {
+                    let Some(head) = source.peek().await? else { continue };
+                    groups.push(group(head.name(), head.tags().take(width).map(Vec::from).collect()));
+                }
+            }
+        }
+        Ok(if ascending { groups.into_iter().min() } else { groups.into_iter().max() })
+    }
 }
 
 pub(super) struct RowInput<'a> {
@@ -158,7 +185,12 @@ impl PartReader<'_> {
         let is_in_group = |slice: &Slice| {
             self.has_name(slice.name()) && slice.tags().zip(&self.group.tags).all(|(tag, own)| tag == own)
         };
-        self.fill(input.count(self.plan, self.context, is_in_group).await?, self.plan.fill).await
+        let fill = if matches!(input.function, CounterFunction::Integral { .. }) {
+            Fill::None
+        } else {
+            self.plan.fill
+        };
+        self.fill(input.count(self.plan, self.context, is_in_group).await?, fill).await
     }
 
     async fn carry(&self, input: &mut RowInput<'_>, hold: Hold, kind: FieldType) -> Result<Points> {

@@ -243,6 +243,9 @@ impl Service {
                 "finished continuous query"
             );
         }
+        for (_, text) in result.messages.iter().filter(|_| self.settings.log_enabled) {
+            tracing::warn!(name = %job.key.1, database = %job.database, "continuous query: {text}");
+        }
         self.write_statistics(job, range, written, duration_ns).await;
         if self.progress[&job.key].rewind.is_some()
             && kept.as_ref().is_some_and(|kept| kept.has_kept_results())
