@@ -20,9 +20,9 @@ jobs:
       fail-fast: false
       matrix:
         part: [
-          applications, arm64, backup, container, deny, epoll, faults, full, fuzz, kill, large, lifecycle,
-          migration, miri, model, moves, overload, ownership, partitions, power, properties, raft, released,
-          restarts, restores, s3, sequences, sim, soak, sql, starts, sysfs, unstable, upgrade, year,
+          applications, arm64, backup, container, deny, epoll, faults, full, fuzz, kill, large, laws,
+          lifecycle, migration, miri, model, moves, overload, ownership, partitions, power, properties, raft,
+          released, restarts, restores, s3, sequences, sim, soak, sql, starts, sysfs, unstable, upgrade, year,
         ]
     runs-on: ubuntu-24.04
     # The scripts install Debian packages. The tests need io_uring, mounts and namespaces.

@@ -10,6 +10,7 @@ mod expressions;
 mod extensions;
 mod hll;
 mod horizon;
+mod laws;
 mod limits;
 mod names;
 mod percentile;

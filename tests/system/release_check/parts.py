@@ -98,6 +98,7 @@ PARTS = [
     long("clusters", Lane.BATCH, "300", "TIDEMARK_CLUSTER_SEED=10001"),
     long("restores", Lane.BATCH, "500", "TIDEMARK_RESTORE_SEED=10001"),
     long("raft", Lane.BATCH, "500", "TIDEMARK_RAFT_SEED=10001"),
+    long("laws", Lane.BATCH, "10000"),
     long("model", Lane.BATCH),
     arm64("arm64", "released pages package conformance"),
     arm64("arm64-kernels", "kernel kernel-16k"),
