@@ -140,6 +140,9 @@ impl Display for Statement {
             Self::RenameDatabase { name, new_name } => {
                 write!(f, "ALTER DATABASE {} RENAME TO {}", quote_ident(name), quote_ident(new_name))
             }
+            Self::SetSeriesLimit { database, max } => {
+                write!(f, "ALTER DATABASE {} SERIES LIMIT {max}", quote_ident(database))
+            }
             Self::RenameRetentionPolicy { name, database, new_name } => {
                 let [name, database, new_name] = [name, database, new_name].map(|name| quote_ident(name));
                 write!(f, "ALTER RETENTION POLICY {name} ON {database} RENAME TO {new_name}")
@@ -192,6 +195,15 @@ impl Display for Statement {
                 )
             }
             Self::RevokeAdmin { user } => write!(f, "REVOKE ALL PRIVILEGES FROM {}", quote_ident(user)),
+            Self::CreateToken { name, user, duration } => {
+                write!(f, "CREATE TOKEN {} FOR {}", quote_ident(name), quote_ident(user))?;
+                write_clause(f, " WITH DURATION ", duration.map(format_duration).as_slice())
+            }
+            Self::DropToken { name, user } => {
+                write!(f, "DROP TOKEN {} FOR {}", quote_ident(name), quote_ident(user))
+            }
+            Self::ShowTokens { user: None } => f.write_str("SHOW TOKENS"),
+            Self::ShowTokens { user: Some(user) } => write!(f, "SHOW TOKENS FOR {}", quote_ident(user)),
             Self::ShowUsers => f.write_str("SHOW USERS"),
             Self::ShowGrants { user } => write!(f, "SHOW GRANTS FOR {}", quote_ident(user)),
             Self::ShowDatabases => f.write_str("SHOW DATABASES"),
@@ -235,6 +247,13 @@ impl Display for Statement {
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
             Self::ShowCardinality(show) => show.fmt(f),
+            Self::ShowSeriesLimits => f.write_str("SHOW SERIES LIMITS"),
+            Self::ShowDatabaseUsage => f.write_str("SHOW DATABASE USAGE"),
+            Self::ShowMeasurementUsage { database } => {
+                f.write_str("SHOW MEASUREMENT USAGE")?;
+                write_on_clause(f, database)
+            }
+            Self::ShowUserUsage => f.write_str("SHOW USER USAGE"),
             Self::ShowContinuousQueries => f.write_str("SHOW CONTINUOUS QUERIES"),
             Self::ShowSubscriptions => f.write_str("SHOW SUBSCRIPTIONS"),
             Self::ShowShards => f.write_str("SHOW SHARDS"),
@@ -249,7 +268,8 @@ impl Display for Statement {
             Self::ShowDiagnostics { module: Some(module) } => {
                 write!(f, "SHOW DIAGNOSTICS FOR {}", quote_string(module))
             }
-            Self::ShowQueries => f.write_str("SHOW QUERIES"),
+            Self::ShowQueries { is_full: false } => f.write_str("SHOW QUERIES"),
+            Self::ShowQueries { is_full: true } => f.write_str("SHOW FULL QUERIES"),
             Self::ShowRejects { database } => {
                 f.write_str("SHOW REJECTS")?;
                 write_on_clause(f, database)

@@ -1,6 +1,6 @@
 //! Parse errors, worded as in InfluxDB. Clients see them prefixed with `error parsing query: `.
 
-use super::redact::{REDACTED, redact_url};
+use super::redact::{REDACTED, redact_tokens, redact_url};
 use super::token::{Lexeme, Position, Token};
 
 /// Approximate length limit of an error message. Some errors quote the statement, which can be megabytes
@@ -35,7 +35,8 @@ impl ParseError {
     /// `found X, expected A, B at line L, char C`.
     pub(super) fn expected(found: &Lexeme, expected: &[&str]) -> Self {
         let text = found.display_text();
-        let text = truncate_for_error(if text.contains("://") { redact_url(text) } else { text.to_owned() });
+        let text = if text.contains("://") { redact_url(text) } else { redact_tokens(text).into_owned() };
+        let text = truncate_for_error(text);
         let message = format!("{FOUND}{text}{EXPECTED} {}", expected.join(", "));
         let is_harmless = found.token == Token::End || !found.token.name().starts_with(char::is_alphabetic);
         let quoted_token = (!is_harmless).then_some((found.position, text.len()));

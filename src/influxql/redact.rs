@@ -1,9 +1,10 @@
-//! Removes passwords from query text and URLs before they reach a log, an error or a history file.
+//! Removes passwords and tokens from query text and URLs before they reach a log, an error or a history file.
 //!
 //! The text may be malformed, and a typo next to a password must not reveal it. If the end of a secret is
-//! uncertain, the text after it is redacted too. Parsed statements do not need this module, because their
-//! `Display` output contains no secrets.
+//! uncertain, the text after it is redacted too. Parsed statements need only [`redact_tokens`], because
+//! their `Display` output contains no passwords.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use super::scanner::{Scanner, is_name_char};
@@ -18,7 +19,37 @@ pub const REDACTED: &str = "[REDACTED]";
 /// everything from the first quote after an unrecognized statement.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
-/// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
+/// The start of every secret that `CREATE TOKEN` returns.
+pub const TOKEN_PREFIX: &str = "tmk_";
+/// The number of hexadecimal digits after [`TOKEN_PREFIX`]: 192 bits, in one block of SHA-256.
+pub const TOKEN_DIGITS: usize = 48;
+/// A truncated secret is redacted too, if it has this many digits.
+const REDACTED_TOKEN_DIGITS_MIN: usize = 16;
+
+/// Returns whether the text has exactly the form of a secret that `CREATE TOKEN` returns.
+pub fn is_token_secret(text: &str) -> bool {
+    let digits = text.strip_prefix(TOKEN_PREFIX).unwrap_or_default();
+    digits.len() == TOKEN_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns the text with [`REDACTED`] in place of anything that looks like the secret of a token.
+pub fn redact_tokens(text: &str) -> Cow<'_, str> {
+    if contains_token(text) { redact_ranges(text, token_secrets(text).collect()).into() } else { text.into() }
+}
+
+pub(crate) fn contains_token(text: &str) -> bool {
+    token_secrets(text).next().is_some()
+}
+
+fn token_secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
+    text.match_indices(TOKEN_PREFIX).filter_map(|(start, _)| {
+        let digits_start = start + TOKEN_PREFIX.len();
+        let digits = text[digits_start..].bytes().take_while(u8::is_ascii_hexdigit).count();
+        (digits >= REDACTED_TOKEN_DIGITS_MIN).then_some(start..digits_start + digits)
+    })
+}
+
+/// Returns the text with [`REDACTED`] in place of tokens, and of the passwords of users and URLs.
 pub fn redact_passwords(text: &str) -> String {
     redact_ranges(text, find_secrets(text))
 }
@@ -36,6 +67,7 @@ pub fn redact_query(text: &str, valid_bytes: usize) -> String {
 
 fn find_secrets(text: &str) -> Vec<Range<usize>> {
     let mut secrets = all_url_secrets(text);
+    secrets.extend(token_secrets(text));
     let lower = text.to_ascii_lowercase();
     let clause = first_secret_clause(&lower);
     let quote = first_unrecognized_statement(&lower).and_then(|at| Some(at + text[at..].find(QUOTES)?));
@@ -54,7 +86,7 @@ fn find_secrets(text: &str) -> Vec<Range<usize>> {
 /// Returns the URL with [`REDACTED`] in place of its password and of its secret parameters. The URL may be
 /// invalid.
 pub fn redact_url(url: &str) -> String {
-    redact_ranges(url, url_secrets(url, 0..url.len()))
+    redact_ranges(url, url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect())
 }
 
 /// Returns whether a URL parameter holds a secret. The server reads only `p`, but clients guess other names.
@@ -236,7 +268,9 @@ const QUOTES: [char; 4] = ['\'', '"', '‘', '“'];
 /// because it takes no strings, and MySQL's `GRANT` takes a password.
 fn is_recognized(first: &str, second: &str) -> bool {
     match first {
-        "create" => ["continuous", "database", "retention", "subscription", "user"].contains(&second),
+        "create" => {
+            ["continuous", "database", "retention", "subscription", "token", "user"].contains(&second)
+        }
         "alter" => second == "retention",
         "grant" => false,
         _ => STATEMENT_KEYWORDS.contains(&first) || first == "insert" || first.starts_with('\\'),
@@ -430,6 +464,23 @@ mod tests {
             ("my host", "my host"),
         ] {
             assert_eq!(redact_url(url), expected);
+        }
+    }
+
+    #[test]
+    fn tokens_are_redacted_anywhere() {
+        let secret = format!("{TOKEN_PREFIX}{}", "0a".repeat(TOKEN_DIGITS / 2));
+        assert!(is_token_secret(&secret) && !is_token_secret(&secret[..30]) && !is_token_secret(""));
+        for text in ["SHOW TOKENS FOR #", "SELECT v FROM m WHERE a = 'é#,#'", "http://h/#/x"] {
+            for secret in [&secret[..], &secret[..20]] {
+                let (text, expected) = (text.replace('#', secret), text.replace('#', REDACTED));
+                assert_eq!(redact_tokens(&text), expected);
+                assert_eq!(redact_passwords(&text), expected);
+                assert_eq!(redact_url(&text), expected);
+            }
+        }
+        for text in ["SELECT tmk_0a FROM tmk_", "CREATE TOKEN \"a b\" FOR \"user\" WITH DURATION 1d"] {
+            assert_eq!(redact_passwords(text), text);
         }
     }
 

@@ -71,7 +71,9 @@ fn named_database(statement: &Statement) -> Option<&str> {
         name.as_deref().filter(|name| !name.is_empty())
     }
     match statement {
-        ShowRetentionPolicies { database } | ShowRejects { database } => optional(database),
+        ShowRetentionPolicies { database } | ShowRejects { database } | ShowMeasurementUsage { database } => {
+            optional(database)
+        }
         ShowSeries(show) => optional(&show.database),
         ShowTagKeys(show) => optional(&show.database),
         ShowTagValues(show) => optional(&show.database),
@@ -91,6 +93,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         CreateSubscription(create) => Some(&create.database),
         DropDatabase { name: database }
         | RenameDatabase { name: database, .. }
+        | SetSeriesLimit { database, .. }
         | RenameRetentionPolicy { database, .. }
         | DropRetentionPolicy { database, .. }
         | DropContinuousQuery { database, .. }
@@ -112,7 +115,13 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | SetPassword { .. }
         | GrantAdmin { .. }
         | RevokeAdmin { .. }
+        | CreateToken { .. }
+        | DropToken { .. }
+        | ShowTokens { .. }
         | ShowUsers
+        | ShowUserUsage
+        | ShowDatabaseUsage
+        | ShowSeriesLimits
         | ShowGrants { .. }
         | ShowDatabases
         | ShowContinuousQueries
@@ -125,7 +134,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }
-        | ShowQueries
+        | ShowQueries { .. }
         | KillQuery { .. } => None,
     }
 }
@@ -207,6 +216,8 @@ mod tests {
             ("SHOW SERIES ON x FROM m, y..m", "SHOW SERIES ON x FROM x.rp.m, y.rp.m", "x"),
             ("SHOW TAG KEYS FROM y.z.m", "SHOW TAG KEYS FROM m", "db"),
             ("SHOW REJECTS ON \"\"", "SHOW REJECTS ON \"\"", "db"),
+            ("SHOW MEASUREMENT USAGE ON x", "SHOW MEASUREMENT USAGE ON x", "x"),
+            ("ALTER DATABASE \"\" SERIES LIMIT 1", "ALTER DATABASE \"\" SERIES LIMIT 1", ""),
             ("DELETE FROM m", "DELETE FROM m", "db"),
             ("DROP RETENTION POLICY p ON \"\"", "DROP RETENTION POLICY p ON \"\"", ""),
             (

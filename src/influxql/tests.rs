@@ -75,6 +75,53 @@ fn error(text: &str) -> String {
     }
 }
 
+#[test]
+fn statements_for_tokens_limits_and_usage_round_trip() {
+    let check = |text: &str, expected: &str| {
+        let statement = parse_statement(text).unwrap();
+        assert_eq!(statement.to_string(), expected);
+        assert_eq!(parse_statement(&expected.to_lowercase()), Ok(statement));
+    };
+    check("create token t for u with duration inf", "CREATE TOKEN t FOR u");
+    for text in [
+        "CREATE TOKEN token FOR \"a b\" WITH DURATION 30d",
+        "DROP TOKEN \"a b\" FOR tokens",
+        "SHOW TOKENS",
+        "SHOW TOKENS FOR u",
+        "GRANT APPEND ON append TO u",
+        "REVOKE APPEND ON db FROM u",
+        "ALTER DATABASE db SERIES LIMIT 0",
+        "SHOW SERIES LIMITS",
+        "SHOW SERIES FROM limits LIMIT 1",
+        "SHOW DATABASE USAGE",
+        "SHOW MEASUREMENT USAGE",
+        "SHOW MEASUREMENT USAGE ON usage",
+        "SHOW USER USAGE",
+        "SHOW FULL QUERIES",
+        "SELECT token, tokens, usage, limits, full FROM append",
+    ] {
+        check(text, text);
+    }
+}
+
+#[test]
+fn invalid_statements_for_tokens_limits_and_usage_are_refused() {
+    let secret = format!("{TOKEN_PREFIX}{}", "a".repeat(TOKEN_DIGITS));
+    for (text, expected) in [
+        ("CREATE TOKEN t", "found EOF, expected FOR"),
+        ("CREATE TOKEN t FOR u WITH DURATION 0s", "the duration of a token must be positive"),
+        (&format!("DROP TOKEN {secret} FOR u"), "found a token's secret, expected its name"),
+        (&format!("DROP TOKEN '{secret}'"), "found [REDACTED], expected identifier"),
+        ("GRANT APPEND TO u", "found TO, expected ON"),
+        ("ALTER DATABASE db SERIES LIMIT -1", "found -"),
+        ("SHOW DATABASE", "found DATABASE, expected CONTINUOUS"),
+        ("SHOW USER u", "found USER, expected CONTINUOUS"),
+        ("SHOW full", "found full, expected CONTINUOUS"),
+    ] {
+        assert!(error(text).starts_with(expected), "{text}: {}", error(text));
+    }
+}
+
 /// Recorded from influxd 1.6.7, for inputs that the conformance data does not cover.
 #[test]
 fn parse_errors_match_influxdb() {

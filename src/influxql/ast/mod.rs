@@ -61,6 +61,11 @@ pub enum Statement {
         name: String,
         new_name: String,
     },
+    /// `ALTER DATABASE … SERIES LIMIT`. A `max` of 0 removes the limit.
+    SetSeriesLimit {
+        database: String,
+        max: u64,
+    },
     CreateRetentionPolicy(CreateRetentionPolicy),
     AlterRetentionPolicy(AlterRetentionPolicy),
     RenameRetentionPolicy {
@@ -113,6 +118,19 @@ pub enum Statement {
     RevokeAdmin {
         user: String,
     },
+    CreateToken {
+        name: String,
+        user: String,
+        /// The lifetime in nanoseconds, which is positive. `None` if the token never expires.
+        duration: Option<i64>,
+    },
+    DropToken {
+        name: String,
+        user: String,
+    },
+    ShowTokens {
+        user: Option<String>,
+    },
     ShowUsers,
     ShowGrants {
         user: String,
@@ -128,6 +146,12 @@ pub enum Statement {
     ShowTagValues(ShowTagValues),
     ShowFieldKeys(ShowFieldKeys),
     ShowCardinality(ShowCardinality),
+    ShowSeriesLimits,
+    ShowDatabaseUsage,
+    ShowMeasurementUsage {
+        database: Option<String>,
+    },
+    ShowUserUsage,
 
     ShowContinuousQueries,
     ShowSubscriptions,
@@ -146,7 +170,10 @@ pub enum Statement {
     ShowDiagnostics {
         module: Option<String>,
     },
-    ShowQueries,
+    ShowQueries {
+        /// `SHOW FULL QUERIES`, which also lists who sent each query.
+        is_full: bool,
+    },
     KillQuery {
         id: u64,
         host: Option<String>,
@@ -499,6 +526,8 @@ pub enum Privilege {
     None,
     Read,
     Write,
+    /// Allows writing points, but not deleting them.
+    Append,
     All,
 }
 
@@ -509,6 +538,7 @@ impl Privilege {
             Self::None => "NO PRIVILEGES",
             Self::Read => "READ",
             Self::Write => "WRITE",
+            Self::Append => "APPEND",
             Self::All => "ALL PRIVILEGES",
         }
     }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::duration::format_duration;
+use crate::redact::contains_token;
 
 impl Parser<'_> {
     pub(super) fn parse_create(&mut self) -> Result<Statement> {
@@ -18,6 +19,7 @@ impl Parser<'_> {
                 self.parse_create_retention_policy()
             }
             Token::Subscription => self.parse_create_subscription(),
+            _ if lexeme.is_word("token") => self.parse_create_token(),
             _ => Err(ParseError::expected(
                 &lexeme,
                 &["CONTINUOUS", "DATABASE", "USER", "RETENTION", "SUBSCRIPTION"],
@@ -63,6 +65,10 @@ impl Parser<'_> {
                 Ok(Statement::DropSubscription { name, database, retention_policy })
             }
             Token::User => Ok(Statement::DropUser { name: self.parse_ident()? }),
+            _ if lexeme.is_word("token") => {
+                let (name, user) = self.parse_token_name()?;
+                Ok(Statement::DropToken { name, user })
+            }
             _ => Err(ParseError::expected(
                 &lexeme,
                 &[
@@ -207,8 +213,12 @@ impl Parser<'_> {
 
     pub(super) fn parse_alter_database(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
+        if self.consume_if(Token::Series) {
+            self.expect(Token::Limit)?;
+            return Ok(Statement::SetSeriesLimit { database: name, max: self.parse_id()? });
+        }
         if !self.consume_word("rename") {
-            return Err(ParseError::expected(&self.next(), &["RENAME"]));
+            return Err(ParseError::expected(&self.next(), &["RENAME", "SERIES"]));
         }
         self.expect(Token::To)?;
         Ok(Statement::RenameDatabase { name, new_name: self.parse_ident()? })
@@ -368,11 +378,39 @@ impl Parser<'_> {
         Ok(Statement::SetPassword { name, password: self.parse_string()? })
     }
 
+    fn parse_create_token(&mut self) -> Result<Statement> {
+        let (name, user) = self.parse_token_name()?;
+        let mut duration = None;
+        if self.consume_if(Token::With) {
+            self.expect(Token::DurationKeyword)?;
+            if !self.consume_if(Token::Inf) {
+                duration = Some(self.parse_finite_duration()?);
+            }
+        }
+        // Elsewhere 0 means infinite. Here, a miscalculated lifetime must not make a permanent token.
+        if duration.is_some_and(|duration| duration <= 0) {
+            return Err(ParseError::new("the duration of a token must be positive, or INF"));
+        }
+        Ok(Statement::CreateToken { name, user, duration })
+    }
+
+    /// Parses `name FOR user`.
+    fn parse_token_name(&mut self) -> Result<(String, String)> {
+        let name = self.next_of(Token::Ident, "identifier")?;
+        if contains_token(&name.text) {
+            let message = "found a token's secret, expected its name (see SHOW TOKENS)";
+            return Err(ParseError::at(name.position, message));
+        }
+        self.expect(Token::For)?;
+        Ok((name.text.into_owned(), self.parse_ident()?))
+    }
+
     fn parse_privilege(&mut self) -> Result<Privilege> {
         let lexeme = self.next();
         match lexeme.token {
             Token::Read => Ok(Privilege::Read),
             Token::Write => Ok(Privilege::Write),
+            _ if lexeme.is_word("append") => Ok(Privilege::Append),
             Token::All => {
                 self.consume_if(Token::Privileges);
                 Ok(Privilege::All)

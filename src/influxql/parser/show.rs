@@ -10,6 +10,7 @@ impl Parser<'_> {
                 self.expect(Token::Queries)?;
                 Ok(Statement::ShowContinuousQueries)
             }
+            Token::Database if self.consume_word("usage") => Ok(Statement::ShowDatabaseUsage),
             Token::Databases => Ok(Statement::ShowDatabases),
             Token::Diagnostics => Ok(Statement::ShowDiagnostics { module: self.parse_module()? }),
             Token::Field => {
@@ -24,13 +25,17 @@ impl Parser<'_> {
                 self.expect(Token::For)?;
                 Ok(Statement::ShowGrants { user: self.parse_ident()? })
             }
+            Token::Measurement if self.consume_word("usage") => {
+                Ok(Statement::ShowMeasurementUsage { database: self.parse_on()? })
+            }
             Token::Measurement => self.parse_required_cardinality(CardinalitySubject::Measurement),
             Token::Measurements => self.parse_show_measurements(),
-            Token::Queries => Ok(Statement::ShowQueries),
+            Token::Queries => Ok(Statement::ShowQueries { is_full: false }),
             Token::Retention => {
                 self.expect(Token::Policies)?;
                 Ok(Statement::ShowRetentionPolicies { database: self.parse_on()? })
             }
+            Token::Series if self.consume_word("limits") => Ok(Statement::ShowSeriesLimits),
             Token::Series => self.parse_show_series(),
             Token::Shard => {
                 self.expect(Token::Groups)?;
@@ -49,6 +54,7 @@ impl Parser<'_> {
                     _ => Err(ParseError::expected(&next, &["KEY", "KEYS", "VALUES"])),
                 }
             }
+            Token::User if self.consume_word("usage") => Ok(Statement::ShowUserUsage),
             Token::Users => Ok(Statement::ShowUsers),
             // These are not keywords, so that they remain valid identifiers.
             Token::Ident if lexeme.text.eq_ignore_ascii_case("loss") => Ok(Statement::ShowLoss),
@@ -56,6 +62,13 @@ impl Parser<'_> {
             Token::Ident if lexeme.text.eq_ignore_ascii_case("servers") => Ok(Statement::ShowServers),
             Token::Ident if lexeme.text.eq_ignore_ascii_case("rejects") => {
                 Ok(Statement::ShowRejects { database: self.parse_on()? })
+            }
+            _ if lexeme.is_word("full") && self.consume_if(Token::Queries) => {
+                Ok(Statement::ShowQueries { is_full: true })
+            }
+            _ if lexeme.is_word("tokens") => {
+                let user = if self.consume_if(Token::For) { Some(self.parse_ident()?) } else { None };
+                Ok(Statement::ShowTokens { user })
             }
             _ => Err(ParseError::expected(
                 &lexeme,
