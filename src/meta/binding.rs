@@ -111,6 +111,8 @@ impl Command {
             | Self::CreatePolicyWithLimits { database, .. }
             | Self::CreateContinuousQueryAt { database, .. }
             | Self::DropContinuousQuery { database, .. }
+            | Self::SetSeriesLimit { database, .. }
+            | Self::SetAppend { database, .. }
             | Self::SetPrivilege { database, .. }
             | Self::RevokePrivilege { database, .. } => (database, None),
             Self::Drop { target: DropTarget::RetentionPolicy { database, name }, .. }

@@ -4,7 +4,7 @@
 //! Logs of earlier releases are replayed, so the effect of a released command must never change. Add a new
 //! command instead.
 
-use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{DatabaseId, NodeId, ShardGroupId, ShardId, Version};
 use tidemark_model::TimeRange;
 
 use super::binding::{Binding, BoundCommand};
@@ -17,6 +17,8 @@ use super::feature::{FEATURE_LEVEL, Feature};
 use super::loss::{LossCause, LostShard};
 use super::rename::{ContainerName, RenamePlan};
 use super::restored_query::RestoredQuery;
+use super::series_limit::Stop;
+use super::users::TokenInfo;
 use super::write_limits::WriteLimitsChange;
 
 /// The options of a new retention policy. Omitted options get their defaults.
@@ -263,6 +265,33 @@ pub enum Command {
         database: String,
         privilege: Privilege,
     },
+    /// Replaces the user's privilege with `APPEND`, or revokes `APPEND`. Revoking fails if the user has
+    /// `WRITE`, because the user could still append.
+    SetAppend {
+        user: String,
+        database: String,
+        is_granted: bool,
+    },
+    /// Creates all of the tokens or none. Skips those that the user has with the same name and hash.
+    CreateTokens {
+        user: String,
+        tokens: Vec<TokenInfo>,
+    },
+    DropToken {
+        user: String,
+        name: String,
+    },
+    /// A `max` of 0 removes the limit. Removing or raising it ends all stops.
+    SetSeriesLimit {
+        database: String,
+        max: u64,
+    },
+    /// Replaces the stopped measurements. Does nothing if the database is gone or its limit is not `max`.
+    SetSeriesStops {
+        database: DatabaseId,
+        max: u64,
+        stops: Vec<Stop>,
+    },
     SetAdmin {
         user: String,
         admin: bool,
@@ -435,8 +464,11 @@ impl Command {
             84 => Feature::RevokeCommand.level(),
             85 => Feature::MisdirectedWriteReports.level(),
             86 => Feature::BoundCommands.level(),
+            87 | 88 => Feature::Tokens.level(),
+            89 => Feature::AppendGrants.level(),
+            90 | 91 => Feature::SeriesLimits.level(),
             // The safe default for a command that has no line above yet.
-            87.. => FEATURE_LEVEL,
+            92.. => FEATURE_LEVEL,
         };
         let of_arguments = match self {
             Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
@@ -558,6 +590,7 @@ mod tests {
                 74..=79 => 4,
                 80..=85 => 5,
                 86 => continue,
+                87..=91 => 6,
                 _ => {
                     assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
                     continue;

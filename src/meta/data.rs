@@ -14,8 +14,10 @@ use crate::feature::Feature;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
+use crate::series_limit::SeriesLimit;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
+pub use crate::users::{Grant, Privilege, UserInfo, Users};
 use crate::write_limits::WriteLimits;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
@@ -27,7 +29,7 @@ pub struct ClusterMeta {
     pub cluster_id: u64,
     pub nodes: Vec<NodeInfo>,
     pub databases: Vec<Arc<DatabaseInfo>>,
-    pub users: Vec<UserInfo>,
+    pub users: Users,
     /// Deletes that some owners may not have applied yet.
     pub pending_deletes: Vec<PendingDelete>,
     /// Progress of the continuous queries that have run at least once.
@@ -115,6 +117,7 @@ pub struct DatabaseInfo {
     pub default_retention_policy: String,
     pub retention_policies: Vec<Arc<RetentionPolicyInfo>>,
     pub continuous_queries: Vec<ContinuousQueryInfo>,
+    pub series_limit: SeriesLimit,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -223,24 +226,6 @@ pub struct SubscriptionInfo {
     pub name: String,
     pub mode: SubscriptionMode,
     pub destinations: Vec<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UserInfo {
-    pub name: String,
-    /// An argon2id hash in PHC string format, or a bcrypt hash for a user imported from InfluxDB.
-    pub hash: String,
-    pub admin: bool,
-    /// Privileges by database, in the order granted. A revoked one stays as `Privilege::None`.
-    pub privileges: Vec<(String, Privilege)>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Privilege {
-    None,
-    Read,
-    Write,
-    All,
 }
 
 impl ClusterMeta {
@@ -439,11 +424,11 @@ impl ClusterMeta {
     }
 
     pub fn user(&self, name: &str) -> Option<&UserInfo> {
-        self.users.iter().find(|user| user.name == name)
+        self.users.by_name(name).map(Arc::as_ref)
     }
 
     pub fn has_admin(&self) -> bool {
-        self.users.iter().any(|user| user.admin)
+        self.users.has_admin()
     }
 
     /// Returns the retention policies of all databases.
@@ -606,33 +591,5 @@ impl RetentionPolicyInfo {
     #[inline]
     pub fn retention_cutoff(&self, now: i64) -> i64 {
         if self.duration == 0 { i64::MIN } else { now.saturating_sub(self.duration) }
-    }
-}
-
-impl UserInfo {
-    /// Returns the user's privilege on a database, or `None` if none was ever granted.
-    pub fn privilege(&self, database: &str) -> Option<Privilege> {
-        self.privileges.iter().find(|(name, _)| name == database).map(|(_, privilege)| *privilege)
-    }
-
-    pub fn is_authorized(&self, required: Privilege, database: &str) -> bool {
-        self.admin
-            || match self.privilege(database) {
-                Some(Privilege::All) => true,
-                Some(privilege) => privilege == required && required != Privilege::None,
-                None => false,
-            }
-    }
-}
-
-impl Privilege {
-    /// Returns the name that `SHOW GRANTS` prints.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::None => "NO PRIVILEGES",
-            Self::Read => "READ",
-            Self::Write => "WRITE",
-            Self::All => "ALL PRIVILEGES",
-        }
     }
 }

@@ -6,6 +6,7 @@ use tidemark_engine::data::{NodeId, ShardId};
 
 use super::admin::node_name;
 use super::data::{ClusterMeta, NODES_MAX};
+use super::users::{TOKEN_NAME_BYTES_MAX, TOKENS_MAX};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaError {
@@ -22,6 +23,17 @@ pub enum MetaError {
     UserExists,
     UserNotFound,
     UsernameRequired,
+    TokenExists,
+    TokenNotFound,
+    /// Another token has the same secret.
+    TokenHashInUse,
+    InvalidTokenName,
+    TooManyTokens,
+    /// Revoking `APPEND` would not keep the user from writing.
+    AppendImplied {
+        user: String,
+        database: String,
+    },
     ContinuousQueryExists,
     /// A rename cannot update this query.
     InvalidContinuousQuery {
@@ -106,6 +118,19 @@ impl MetaError {
             Self::UserExists => f.write_str("user already exists"),
             Self::UserNotFound => f.write_str("user not found"),
             Self::UsernameRequired => f.write_str("username required"),
+            Self::TokenExists => f.write_str("token already exists: drop it to get a new secret"),
+            Self::TokenNotFound => f.write_str("token not found"),
+            Self::TokenHashInUse => f.write_str("another token has the same secret"),
+            Self::InvalidTokenName => write!(
+                f,
+                "invalid token name: it must have 1 to {TOKEN_NAME_BYTES_MAX} bytes and no control characters"
+            ),
+            Self::TooManyTokens => {
+                write!(f, "too many tokens: a cluster can have {TOKENS_MAX}; drop unused or expired ones")
+            }
+            Self::AppendImplied { user, database } => {
+                write!(f, "{user} has WRITE on {database}: revoke that instead")
+            }
             Self::ContinuousQueryExists => f.write_str("continuous query already exists"),
             Self::InvalidContinuousQuery { database, name } => {
                 write!(f, "continuous query {name} on {database} cannot be parsed; drop it first")

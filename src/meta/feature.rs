@@ -60,6 +60,14 @@ pub enum Feature {
     ReadBatches,
     /// The RPC with which a replica that lacks memory has a coordinator disconnect its stalled clients.
     ShortageReports,
+    /// `CREATE TOKEN`.
+    Tokens,
+    /// `GRANT APPEND`.
+    AppendGrants,
+    /// `ALTER DATABASE … SERIES LIMIT`.
+    SeriesLimits,
+    /// The RPC that returns a node's counters by user.
+    UserUsage,
 }
 
 impl Feature {
@@ -92,7 +100,11 @@ impl Feature {
             | Self::LongRegexLists
             | Self::ExtendedFiles
             | Self::ReadBatches
-            | Self::ShortageReports => 6,
+            | Self::ShortageReports
+            | Self::Tokens
+            | Self::AppendGrants
+            | Self::SeriesLimits
+            | Self::UserUsage => 6,
         }
     }
 }

@@ -32,10 +32,12 @@ mod recovery;
 mod rename;
 pub mod repair_report;
 mod restored_query;
+mod series_limit;
 pub mod shard_group;
 mod shards;
 pub mod store;
 mod topology;
+mod users;
 mod view;
 pub mod width;
 mod write_limits;
@@ -53,8 +55,8 @@ pub use command::{
 pub use container_id::ContainerId;
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
-    OwnerState, PendingDelete, Privilege, Removal, RepositoryPlace, RetentionPolicyInfo, Rewind,
-    ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
+    OwnerState, PendingDelete, Removal, RepositoryPlace, RetentionPolicyInfo, Rewind, ShardGroupInfo,
+    ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode,
 };
 pub use error::MetaError;
 pub use feature::{FEATURE_LEVEL, Feature};
@@ -64,7 +66,9 @@ pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
 pub use rename::{ContainerName, RenamePlan};
 pub use restored_query::RestoredQuery;
+pub use series_limit::{STOPS_MAX, SeriesLimit, Stop};
 pub use store::StartMode;
 pub use topology::Topology;
+pub use users::{Grant, Privilege, TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenHash, TokenInfo, UserInfo, Users};
 pub use view::View;
 pub use write_limits::{WriteLimits, WriteLimitsChange};

@@ -39,7 +39,21 @@ pub(super) fn policy_mut<'a>(
 }
 
 pub(super) fn user_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a mut UserInfo, MetaError> {
-    meta.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
+    meta.users
+        .edit()
+        .iter_mut()
+        .find(|user| user.name == name)
+        .map(Arc::make_mut)
+        .ok_or(MetaError::UserNotFound)
+}
+
+/// Returns the users that have a grant on `database`.
+pub(super) fn grantees_mut<'a>(meta: &'a mut ClusterMeta, database: &str) -> Vec<&'a mut UserInfo> {
+    let has_grant = |user: &Arc<UserInfo>| user.grant(database).is_some();
+    if !meta.users.iter().any(has_grant) {
+        return Vec::new();
+    }
+    meta.users.edit().iter_mut().filter(|user| has_grant(user)).map(Arc::make_mut).collect()
 }
 
 /// Returns a live shard group, copying only the group, its policy and its database.

@@ -17,6 +17,7 @@ pub(crate) mod recover;
 mod removals;
 mod rename;
 mod type_resets;
+mod users;
 mod write_limits;
 
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use tidemark_engine::data::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId,
 use tidemark_influxql::NAME_BYTES_MAX;
 
 use self::access::{
-    database_mut, for_each_live_group, group_of_shard_mut, live_group_mut, next_id, policy_mut, user_mut,
+    database_mut, for_each_live_group, grantees_mut, group_of_shard_mut, live_group_mut, next_id, policy_mut,
+    user_mut,
 };
 use super::command::{Command, DropTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
@@ -47,6 +49,7 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
     let outcome = dispatch(meta, command)?;
     meta.record_former_names(&databases);
     removals::record(meta, removed);
+    meta.users.build_index();
     Ok(outcome)
 }
 
@@ -180,19 +183,30 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::DeleteShardGroup { id, now } => return Ok(delete_shard_group(meta, *id, *now)),
         Command::DropShard { id, now } => return Ok(drop_shard(meta, *id, *now)),
         Command::PruneShardGroups { before } => prune_shard_groups(meta, *before),
-        Command::CreateUser { name, hash, admin } => create_user(meta, name, hash, *admin)?,
+        Command::CreateUser { name, hash, admin } => users::create(meta, name, hash, *admin)?,
         Command::SetPassword { name, hash } => user_mut(meta, name)?.hash.clone_from(hash),
-        Command::DropUser { name } => {
-            user_mut(meta, name)?;
-            meta.users.retain(|user| user.name != *name);
-        }
+        Command::DropUser { name } => users::remove(meta, name)?,
         Command::SetPrivilege { user, database, privilege } => {
-            set_privilege(meta, user, database, *privilege)?
+            users::set_grant(meta, user, Grant::new(database, *privilege))?
         }
         Command::RevokePrivilege { user, database, privilege } => {
-            set_privilege(meta, user, database, meta.privilege_without(user, database, *privilege))?
+            users::revoke(meta, user, database, *privilege)?
+        }
+        Command::SetAppend { user, database, is_granted: true } => {
+            users::set_grant(meta, user, Grant::append(database))?
+        }
+        Command::SetAppend { user, database, is_granted: false } => {
+            users::revoke_append(meta, user, database)?
         }
         Command::SetAdmin { user, admin } => user_mut(meta, user)?.admin = *admin,
+        Command::CreateTokens { user, tokens } => users::create_tokens(meta, user, tokens)?,
+        Command::DropToken { user, name } => users::drop_token(meta, user, name)?,
+        Command::SetSeriesLimit { database, max } => database_mut(meta, database)?.series_limit.set_max(*max),
+        Command::SetSeriesStops { database, max, stops } => {
+            if let Some(database) = meta.databases.iter_mut().find(|it| it.id == *database) {
+                Arc::make_mut(database).series_limit.set_stops(*max, stops);
+            }
+        }
         Command::CreateContinuousQueryAt { database, name, query, now } => {
             continuous_queries::create(database_mut(meta, database)?, name, query, Some(*now))?
         }
@@ -294,24 +308,6 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
     Ok(Outcome::default())
 }
 
-fn set_privilege(
-    meta: &mut ClusterMeta,
-    user: &str,
-    database: &str,
-    privilege: Privilege,
-) -> Result<(), MetaError> {
-    if meta.database(database).is_none() {
-        user_mut(meta, user)?;
-        return Err(MetaError::DatabaseNotFound(database.to_owned()));
-    }
-    let user = user_mut(meta, user)?;
-    match user.privileges.iter_mut().find(|(name, _)| name == database) {
-        Some((_, existing)) => *existing = privilege,
-        None => user.privileges.push((database.to_owned(), privilege)),
-    }
-    Ok(())
-}
-
 fn create_database(
     meta: &mut ClusterMeta,
     name: &str,
@@ -345,6 +341,7 @@ fn create_database(
                 default_retention_policy: String::new(),
                 retention_policies: Vec::new(),
                 continuous_queries: Vec::new(),
+                series_limit: Default::default(),
             }));
             id
         }
@@ -367,8 +364,8 @@ fn drop_database(meta: &mut ClusterMeta, name: &str) -> Outcome {
     let database = meta.databases.remove(at);
     meta.pending_deletes.retain(|delete| delete.target.database != database.id);
     meta.continuous_query_runs.retain(|run| run.database != database.id);
-    for user in &mut meta.users {
-        user.privileges.retain(|(database, _)| database != name);
+    for user in grantees_mut(meta, name) {
+        user.privileges.retain(|grant| grant.database != name);
     }
     let dropped_shards =
         database.retention_policies.iter().flat_map(|policy| live_shard_ids(policy)).collect();
@@ -494,17 +491,6 @@ fn prune_shard_groups(meta: &mut ClusterMeta, before: i64) {
             Arc::make_mut(policy).shard_groups.retain(|group| !is_pruned(group));
         }
     }
-}
-
-fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<(), MetaError> {
-    if name.is_empty() {
-        return Err(MetaError::UsernameRequired);
-    }
-    if meta.user(name).is_some() {
-        return Err(MetaError::UserExists);
-    }
-    meta.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
-    Ok(())
 }
 
 /// A single node stores no versions, so a delete that it applied later would remove newer rows. If `removed`

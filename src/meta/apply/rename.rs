@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::access::{database_mut, policy_mut};
+use super::access::{database_mut, grantees_mut, policy_mut};
 use crate::data::{ClusterMeta, DeleteTarget};
 use crate::error::MetaError;
 use crate::loss::LostShard;
@@ -33,8 +33,8 @@ fn rename_database(meta: &mut ClusterMeta, old: &str, new: &str) -> Result<(), M
     if is_taken {
         return Err(MetaError::DatabaseExists(new.to_owned()));
     }
-    for user in &mut meta.users {
-        replace(user.privileges.iter_mut().map(|(database, _)| database), old, new);
+    for user in grantees_mut(meta, old) {
+        replace(user.privileges.iter_mut().map(|grant| &mut grant.database), old, new);
     }
     // A dropped database may have had the new name. Replicas would wait forever for its deletes.
     let removals = Arc::make_mut(&mut meta.removals);

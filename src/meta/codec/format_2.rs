@@ -60,6 +60,7 @@ fn take_database(bytes: &mut &[u8]) -> Result<Arc<DatabaseInfo>, Malformed> {
         default_retention_policy: BinaryCodec::take(bytes)?,
         retention_policies: take_list(bytes, take_policy)?,
         continuous_queries: BinaryCodec::take(bytes)?,
+        series_limit: Default::default(),
     }))
 }
 

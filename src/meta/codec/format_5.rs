@@ -10,27 +10,167 @@
 //! Unknown tags are an error. A node that dropped a field would diverge from the others, and a restore would
 //! lose it without notice.
 
+use std::sync::Arc;
+
+use hashbrown::{HashMap, HashSet};
 use prost::Message;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 
-use crate::data::ClusterMeta;
+use crate::data::{ClusterMeta, DatabaseInfo};
+use crate::feature::Feature;
+use crate::series_limit::{SeriesLimit, Stop};
+use crate::users::{Grant, Privilege, TokenHash, TokenInfo, UserInfo};
 
 /// The metadata that format 4 lacks. **Add new fields here**, and to the three functions below, as "Adding a
 /// field" in `docs/internals/formats/meta.md` describes. Never reuse a tag.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct TaggedFields {}
+pub(super) struct TaggedFields {
+    #[prost(message, repeated, tag = "1")]
+    tokens: Vec<UserTokens>,
+    #[prost(message, repeated, tag = "2")]
+    append_grants: Vec<AppendGrant>,
+    #[prost(message, repeated, tag = "3")]
+    series_limits: Vec<DatabaseLimit>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct UserTokens {
+    #[prost(string, tag = "1")]
+    user: String,
+    #[prost(message, repeated, tag = "2")]
+    tokens: Vec<Token>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Token {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(bytes = "vec", tag = "2")]
+    sha256: Vec<u8>,
+    #[prost(int64, tag = "3")]
+    created_at: i64,
+    #[prost(int64, optional, tag = "4")]
+    expires_at: Option<i64>,
+}
+
+/// Marks a grant that the legacy part lists without privileges.
+#[derive(Clone, PartialEq, Message)]
+struct AppendGrant {
+    #[prost(string, tag = "1")]
+    user: String,
+    #[prost(string, tag = "2")]
+    database: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct DatabaseLimit {
+    #[prost(uint64, tag = "1")]
+    database: u64,
+    #[prost(uint64, tag = "2")]
+    max: u64,
+    #[prost(message, repeated, tag = "3")]
+    stops: Vec<StoppedMeasurement>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StoppedMeasurement {
+    #[prost(bytes = "vec", tag = "1")]
+    measurement: Vec<u8>,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    tag: Option<Vec<u8>>,
+    #[prost(uint64, tag = "3")]
+    series: u64,
+}
 
 impl Fields for TaggedFields {
-    fn of(_meta: &ClusterMeta, _level: u32) -> Self {
-        Self {}
+    fn of(meta: &ClusterMeta, level: u32) -> Self {
+        let knows = |feature: Feature| level >= feature.level();
+        let users = |feature| meta.users.iter().filter(move |_| knows(feature));
+        let databases = meta.databases.iter().filter(|_| knows(Feature::SeriesLimits));
+        Self {
+            tokens: users(Feature::Tokens).filter_map(|user| UserTokens::of(user)).collect(),
+            append_grants: users(Feature::AppendGrants).flat_map(|user| AppendGrant::all_of(user)).collect(),
+            series_limits: databases.filter_map(|database| DatabaseLimit::of(database)).collect(),
+        }
     }
 
     fn into_restorable(self) -> Self {
-        Self {}
+        let Self { tokens, append_grants, mut series_limits } = self;
+        series_limits.iter_mut().for_each(|limit| limit.stops.clear());
+        Self { tokens, append_grants, series_limits }
     }
 
-    fn add_to(self, _meta: &mut ClusterMeta) -> Result<(), Malformed> {
-        let Self {} = self;
+    fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        let Self { tokens, append_grants, series_limits } = self;
+        let users = meta.users.edit().iter_mut().map(|user| (user.name.clone(), Arc::make_mut(user)));
+        let (mut users, mut hashes) = (HashMap::<_, _>::from_iter(users), HashSet::new());
+        for entry in tokens {
+            let user = users.get_mut(&entry.user).ok_or(Malformed("tokens of an unknown user"))?;
+            entry.add_to(user, &mut hashes)?;
+        }
+        for AppendGrant { user, database } in append_grants {
+            let mut grants = users.get_mut(&user).into_iter().flat_map(|user| &mut user.privileges);
+            let grant = grants.find(|grant| **grant == Grant::new(&database, Privilege::None));
+            grant.ok_or(Malformed("invalid APPEND grant"))?.is_append = true;
+        }
+        drop(users);
+        series_limits.into_iter().try_for_each(|limit| limit.add_to(meta))
+    }
+}
+
+impl UserTokens {
+    fn of(user: &UserInfo) -> Option<Self> {
+        let tokens = user.tokens.iter().map(|token| Token {
+            name: token.name.clone(),
+            sha256: token.hash.0.to_vec(),
+            created_at: token.created_at,
+            expires_at: token.expires_at,
+        });
+        (!user.tokens.is_empty()).then(|| Self { user: user.name.clone(), tokens: tokens.collect() })
+    }
+
+    /// `hashes` has those of all tokens so far.
+    fn add_to(self, user: &mut UserInfo, hashes: &mut HashSet<TokenHash>) -> Result<(), Malformed> {
+        let names: HashSet<_> = self.tokens.iter().map(|token| &token.name).collect();
+        if names.len() < self.tokens.len() || !user.tokens.is_empty() {
+            return Err(Malformed("duplicate token"));
+        }
+        drop(names);
+        for Token { name, sha256, created_at, expires_at } in self.tokens {
+            let hash = TokenHash(sha256.try_into().map_err(|_| Malformed("invalid token hash"))?);
+            if !hashes.insert(hash) {
+                return Err(Malformed("duplicate token"));
+            }
+            user.tokens.push(Arc::new(TokenInfo { name, hash, created_at, expires_at }));
+        }
+        Ok(())
+    }
+}
+
+impl AppendGrant {
+    fn all_of(user: &UserInfo) -> impl Iterator<Item = Self> {
+        let grants = user.privileges.iter().filter(|grant| grant.is_append);
+        grants.map(|grant| Self { user: user.name.clone(), database: grant.database.clone() })
+    }
+}
+
+impl DatabaseLimit {
+    fn of(database: &DatabaseInfo) -> Option<Self> {
+        let SeriesLimit { max, stops } = &database.series_limit;
+        let stops = stops.iter().cloned();
+        let stops =
+            stops.map(|Stop { measurement, tag, series }| StoppedMeasurement { measurement, tag, series });
+        (*max != 0).then(|| Self { database: database.id.0, max: *max, stops: stops.collect() })
+    }
+
+    fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        let database = meta.databases.iter_mut().find(|database| database.id.0 == self.database);
+        let database = database.filter(|database| database.series_limit.max == 0 && self.max != 0);
+        let stops = self.stops.into_iter();
+        let stops =
+            stops.map(|StoppedMeasurement { measurement, tag, series }| Stop { measurement, tag, series });
+        Arc::make_mut(database.ok_or(Malformed("invalid series limit"))?).series_limit =
+            SeriesLimit { max: self.max, stops: stops.collect() };
         Ok(())
     }
 }

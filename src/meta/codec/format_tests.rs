@@ -9,7 +9,8 @@ use tidemark_model::TimeRange;
 
 use super::*;
 use crate::{
-    CatchUp, ExistingResults, LossCause, LossReport, Losses, LostShard, Recovery, Topology, WriteLimits,
+    CatchUp, ExistingResults, LossCause, LossReport, Losses, LostShard, Recovery, SeriesLimit, Stop,
+    Topology, WriteLimits,
 };
 
 /// [`full_meta`] in format 4. It must never change, because releases have written this format.
@@ -54,6 +55,7 @@ fn full_database() -> DatabaseInfo {
         default_retention_policy: "rp".into(),
         retention_policies: vec![Arc::new(policy)],
         continuous_queries: vec![query],
+        series_limit: SeriesLimit::default(),
     }
 }
 
@@ -96,7 +98,9 @@ fn full_delete() -> PendingDelete {
 
 /// Returns metadata in which every part of format 4 is present, with values that tell the fields apart.
 fn full_meta() -> ClusterMeta {
-    let privileges = vec![("db".into(), Privilege::Write)];
+    let privileges = vec![Grant::new("db", Privilege::Write)];
+    let user =
+        UserInfo { name: "u".into(), hash: "hash".into(), admin: true, privileges, tokens: Vec::new() };
     let time = TimeRange::new(70, 71);
     let shards =
         vec![LostShard { id: ShardId(24), database: "db".into(), retention_policy: "rp".into(), time }];
@@ -107,7 +111,7 @@ fn full_meta() -> ClusterMeta {
         cluster_id: 99,
         nodes: vec![node(1)],
         databases: vec![Arc::new(full_database())],
-        users: vec![UserInfo { name: "u".into(), hash: "hash".into(), admin: true, privileges }],
+        users: Users::from_iter([user]),
         pending_deletes: vec![full_delete()],
         continuous_query_runs: vec![full_run()],
         last_id: 7,
@@ -186,6 +190,54 @@ fn tools_of_level_4_get_nothing_of_level_5() {
     assert_eq!(read(0), meta);
 }
 
+/// Returns [`full_meta`] with a token, an `APPEND` grant, and a series limit that has stopped a measurement.
+fn tagged_meta() -> ClusterMeta {
+    let mut meta = full_meta();
+    let user = Arc::make_mut(&mut meta.users.edit()[0]);
+    let token = TokenInfo { name: "t".into(), hash: TokenHash([7; 32]), created_at: 1, expires_at: Some(0) };
+    (user.privileges, user.tokens) = (vec![Grant::append("db")], vec![Arc::new(token)]);
+    let stop = Stop { measurement: b"m".to_vec(), tag: Some(b"k".to_vec()), series: 9 };
+    Arc::make_mut(&mut meta.databases[0]).series_limit = SeriesLimit { max: 8, stops: vec![stop] };
+    meta
+}
+
+/// The tagged fields of [`tagged_meta`]. They must never change, because releases have written them.
+fn tagged_fields() -> [Vec<u8>; 3] {
+    [
+        [&[0x0a, 46, 0x0a, 1, b'u', 0x12, 41, 0x0a, 1, b't', 0x12, 32][..], &[7; 32], &[0x18, 1, 0x20, 0]]
+            .concat(),
+        vec![0x12, 7, 0x0a, 1, b'u', 0x12, 2, b'd', b'b'],
+        vec![0x1a, 14, 0x08, 4, 0x10, 8, 0x1a, 8, 0x0a, 1, b'm', 0x12, 1, b'k', 0x18, 9],
+    ]
+}
+
+#[test]
+fn tokens_append_grants_and_series_limits_are_tagged_fields() {
+    let meta = tagged_meta();
+    assert_eq!(encode_meta(&meta), format_5(&encode_format_4(&meta), &tagged_fields().concat()));
+    assert_eq!(decode_meta(&encode_meta(&meta)).as_ref(), Ok(&meta));
+
+    let backup = decode_meta(&encode_backup_meta(&meta)).unwrap();
+    assert_eq!(backup.users, meta.users);
+    assert_eq!(backup.databases[0].series_limit, SeriesLimit { max: 8, stops: Vec::new() });
+
+    assert_eq!(encode_meta_for(&meta, 5, 5), encode_meta_for(&meta, 4, 5));
+    let earlier = decode_meta(&encode_meta_for(&meta, 4, 5)).unwrap();
+    assert_eq!(earlier.users[0].privileges, [Grant::new("db", Privilege::None)]);
+}
+
+#[test]
+fn repeated_or_ownerless_tagged_fields_are_rejected() {
+    let (legacy, empty) = (encode_format_4(&tagged_meta()), encode_format_4(&ClusterMeta::default()));
+    for field in tagged_fields() {
+        assert!(decode_meta(&format_5(&legacy, &field)).is_ok());
+        assert!(decode_meta(&format_5(&legacy, &field.repeat(2))).is_err());
+        assert!(decode_meta(&format_5(&empty, &field)).is_err());
+    }
+    // APPEND on top of WRITE.
+    assert!(decode_meta(&format_5(GOLDEN, &tagged_fields()[1])).is_err());
+}
+
 /// Stands for later fields by repeating parts of the metadata.
 #[derive(Clone, PartialEq, Message)]
 struct Sample {
@@ -219,7 +271,7 @@ impl Fields for Sample {
 
     fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
         for SampleUser { name } in self.users {
-            let user = meta.users.iter_mut().find(|user| user.name == name);
+            let user = meta.users.edit().iter_mut().find(|user| user.name == name).map(Arc::make_mut);
             user.ok_or(Malformed("unknown user"))?.hash = TAGGED.into();
         }
         Ok(())
@@ -252,7 +304,7 @@ fn reader_gets_the_newest_format_and_the_fields_that_it_knows() {
 #[test]
 fn tagged_fields_are_added_to_the_legacy_metadata() {
     let mut expected = full_meta();
-    expected.users[0].hash = TAGGED.into();
+    Arc::make_mut(&mut expected.users.edit()[0]).hash = TAGGED.into();
     assert_eq!(decode::<Sample>(&encode_for::<Sample>(&full_meta(), 5, 6)), Ok(expected));
 }
 
@@ -265,7 +317,7 @@ fn backup_needs_format_5_only_for_restorable_fields() {
         assert_eq!(legacy[0], legacy_format);
         assert_eq!(tagged, format_5(&legacy, USER_FIELD));
         assert_eq!(decode::<Sample>(&tagged).expect("failed to decode").users[0].hash, TAGGED);
-        meta.users.clear();
+        meta.users.edit().clear();
         assert_eq!(encode_backup::<Sample>(&meta, 7), encode_backup_meta(&meta));
     }
 }

@@ -19,6 +19,7 @@ use self::format_5::{FORMAT_WITH_TAGS, Fields, TaggedFields};
 use super::command::*;
 use super::data::*;
 use super::feature::FEATURE_LEVEL;
+use super::users::{TokenHash, TokenInfo};
 
 pub use tidemark_engine::data::binary::Malformed;
 
@@ -60,7 +61,7 @@ pub fn encode_backup_meta(meta: &ClusterMeta) -> Vec<u8> {
 }
 
 pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
-    decode::<TaggedFields>(bytes)
+    decode::<TaggedFields>(bytes).inspect(|meta| meta.users.build_index())
 }
 
 fn encode_for<F: Fields>(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
@@ -160,7 +161,14 @@ macro_rules! format_3_struct {
 binary_enum!(Privilege { 0 => None, 1 => Read, 2 => Write, 3 => All });
 binary_enum!(SubscriptionMode { 0 => All, 1 => Any });
 binary_struct!(NodeInfo { id, http_address, tcp_address, is_meta, is_data, cores });
-binary_struct!(DatabaseInfo { id, name, default_retention_policy, retention_policies, continuous_queries });
+format_3_struct!(DatabaseInfo {
+    id,
+    name,
+    default_retention_policy,
+    retention_policies,
+    continuous_queries;
+    series_limit
+});
 format_3_struct!(RetentionPolicyInfo {
     id,
     name,
@@ -187,7 +195,9 @@ format_3_struct!(ContinuousQueryRun {
     catch_up
 });
 binary_struct!(SubscriptionInfo { name, mode, destinations });
-binary_struct!(UserInfo { name, hash, admin, privileges });
+format_3_struct!(UserInfo { name, hash, admin, privileges; tokens });
+format_3_struct!(Grant { database, privilege; is_append });
+binary_struct!(TokenInfo { name, hash, created_at, expires_at });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
 binary_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
 binary_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
@@ -221,6 +231,28 @@ binary_struct!(GroupPlan { basis, time, shards, type_authority });
 binary_struct!(NewOwner { shard, epoch, node, slot });
 binary_struct!(OwnerChange { group, before, owners });
 binary_struct!(ShardMove { group, shard, from, to });
+
+impl BinaryCodec for Users {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.to_vec().put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Vec::<UserInfo>::take(bytes)?.into_iter().collect())
+    }
+}
+
+impl BinaryCodec for TokenHash {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let (hash, rest) = bytes.split_first_chunk().ok_or(Malformed("truncated token hash"))?;
+        *bytes = rest;
+        Ok(Self(*hash))
+    }
+}
 
 /// Replaces the boolean `drops_measurements` if a list of fields follows. Earlier releases reject it.
 const DROPS_FIELDS: u8 = 2;
@@ -386,6 +418,11 @@ binary_command! {
     84 => RevokePrivilege { user, database, privilege },
     85 => ReportMisdirectedWrites { node, shards, now },
     86 => Bound { names, command },
+    87 => CreateTokens { user, tokens },
+    88 => DropToken { user, name },
+    89 => SetAppend { user, database, is_granted },
+    90 => SetSeriesLimit { database, max },
+    91 => SetSeriesStops { database, max, stops },
 }
 
 #[cfg(test)]
