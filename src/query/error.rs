@@ -123,6 +123,7 @@ impl From<MetaError> for QueryError {
             | MetaError::RetentionPolicyNotFound(_)
             | MetaError::UserNotFound
             | MetaError::SubscriptionNotFound
+            | MetaError::TokenNotFound
             | MetaError::NodeNotFound
             | MetaError::LossNotFound(_) => Self::not_found(error.to_string()),
             error => Self::Meta(error),

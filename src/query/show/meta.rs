@@ -6,7 +6,7 @@ use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
 use tidemark_meta::admin::Problem;
-use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
+use tidemark_meta::{ClusterMeta, Grant, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
 use crate::error::{QueryError, Result};
@@ -83,7 +83,7 @@ pub async fn retention_policies(meta: &ClusterMeta, database: &str, sink: &mut d
 
 pub async fn users(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let row = |user: &UserInfo| vec![Cell::text(user.name.as_str()), Cell::Boolean(user.admin)];
-    send(sink, "", &["user", "admin"], meta.users.iter().map(row).collect()).await
+    send(sink, "", &["user", "admin"], meta.users.iter().map(|user| row(user)).collect()).await
 }
 
 pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut dyn ResultSink) -> Result<()> {
@@ -91,11 +91,26 @@ pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut dyn ResultSink) -
         return Err(QueryError::not_found("user not found"));
     };
     let mut privileges: Vec<_> = user.privileges.iter().collect();
-    privileges.sort();
-    let row = |(database, privilege): &(String, Privilege)| {
-        vec![Cell::text(database.as_str()), Cell::text(privilege.name())]
-    };
+    privileges.sort_by_key(|grant| &grant.database);
+    let row = |grant: &Grant| vec![Cell::text(grant.database.as_str()), Cell::text(grant.name())];
     send(sink, "", &["database", "privilege"], privileges.into_iter().map(row).collect()).await
+}
+
+/// Lists the databases that have a series limit, with a row for each stopped measurement.
+pub async fn series_limits(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
+    let text = |bytes: &[u8]| Cell::text(&*String::from_utf8_lossy(bytes));
+    let mut rows = Vec::new();
+    for database in meta.databases.iter().filter(|database| database.series_limit.max != 0) {
+        let limit = &database.series_limit;
+        let row = |measurement, tag, series| {
+            vec![Cell::text(database.name.as_str()), integer(limit.max), measurement, tag, series]
+        };
+        rows.extend(limit.stops.is_empty().then(|| row(Cell::Null, Cell::Null, Cell::Null)));
+        rows.extend(limit.stops.iter().map(|stop| {
+            row(text(&stop.measurement), stop.tag.as_deref().map_or(Cell::Null, text), integer(stop.series))
+        }));
+    }
+    send(sink, "", &["database", "limit", "measurement", "tag", "series"], rows).await
 }
 
 pub async fn continuous_queries(

@@ -120,8 +120,7 @@ mod tests {
     #[test]
     fn password_change_invalidates_cached_results() {
         let credentials = Credentials::default();
-        let mut user =
-            UserInfo { name: "u".into(), hash: "one".into(), admin: false, privileges: Vec::new() };
+        let mut user = UserInfo { name: "u".into(), hash: "one".into(), ..UserInfo::default() };
         credentials.cache_result(&user, "secret", true);
         credentials.cache_result(&user, "Secret", false);
         assert_eq!(credentials.cached_result(&user, "secret"), Some(true));
@@ -135,8 +134,7 @@ mod tests {
     fn full_cache_is_cleared() {
         let credentials = Credentials::default();
         for index in 0..CACHED_USERS_MAX + 1 {
-            let user =
-                UserInfo { name: format!("u{index}"), hash: "h".into(), admin: false, privileges: vec![] };
+            let user = UserInfo { name: format!("u{index}"), hash: "h".into(), ..UserInfo::default() };
             credentials.cache_result(&user, "p", true);
         }
         assert_eq!(credentials.accepted.borrow().len(), 1);

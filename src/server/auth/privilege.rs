@@ -43,6 +43,12 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | GrantAdmin { .. }
         | Revoke { .. }
         | RevokeAdmin { .. }
+        | CreateToken { .. }
+        | DropToken { .. }
+        | ShowTokens { .. }
+        | SetSeriesLimit { .. }
+        | ShowSeriesLimits
+        | ShowUserUsage
         | ShowUsers
         | ShowGrants { .. }
         | CreateSubscription(_)
@@ -70,15 +76,17 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         }
 
         // These list several databases. Execution omits those that the user has no access to.
-        ShowDatabases => Vec::new(),
+        ShowDatabases | ShowDatabaseUsage => Vec::new(),
         ShowMeasurements(show) if matches!(show.on, Some(ShowOn { database: NameOrAll::All, .. })) => {
             Vec::new()
         }
-        ShowContinuousQueries | ShowQueries => on_database(Privilege::Read),
+        ShowContinuousQueries | ShowQueries { .. } => on_database(Privilege::Read),
 
-        ShowRetentionPolicies { .. } | ShowMeasurements(_) | ShowTagKeys(_) | ShowTagValues(_) => {
-            on_database(Privilege::Read)
-        }
+        ShowRetentionPolicies { .. }
+        | ShowMeasurements(_)
+        | ShowTagKeys(_)
+        | ShowTagValues(_)
+        | ShowMeasurementUsage { .. } => on_database(Privilege::Read),
         ShowSeries(show) => on_sources(&show.sources),
         ShowFieldKeys(show) => on_sources(&show.sources),
         ShowCardinality(show) => on_sources(&show.sources),
@@ -168,20 +176,20 @@ pub(crate) fn reauthorize(
 #[cfg(test)]
 mod tests {
     use tidemark_influxql::{Parameters, parse_query};
+    use tidemark_meta::{Grant, Users};
 
     use super::*;
 
     fn user(privileges: &[(&str, Privilege)]) -> UserInfo {
-        let privileges = privileges.iter().map(|(name, privilege)| (name.to_string(), *privilege)).collect();
-        UserInfo { name: "u".into(), hash: String::new(), admin: false, privileges }
+        let privileges = privileges.iter().map(|(name, privilege)| Grant::new(name, *privilege)).collect();
+        UserInfo { name: "u".into(), privileges, ..UserInfo::default() }
     }
 
     #[test]
     fn grant_that_follows_a_rename_no_longer_covers_the_old_name() {
         let [before, after] = ["old", "new"].map(|name| user(&[(name, Privilege::Read)]));
         let root = UserInfo { name: "root".into(), admin: true, ..user(&[]) };
-        let mut meta = ClusterMeta::default();
-        meta.users.extend([root, after]);
+        let meta = ClusterMeta { users: Users::from_iter([root, after]), ..ClusterMeta::default() };
         let select =
             tidemark_influxql::parse_statement("SELECT v FROM m").expect("failed to parse the query");
         let is_allowed = |name| {
@@ -193,12 +201,8 @@ mod tests {
     fn check(text: &str, database: &str, user: Option<&UserInfo>, admin_exists: bool) -> String {
         let mut meta = ClusterMeta::default();
         if admin_exists {
-            meta.users.push(UserInfo {
-                name: "root".into(),
-                hash: String::new(),
-                admin: true,
-                privileges: vec![],
-            });
+            meta.users =
+                Users::from_iter([UserInfo { name: "root".into(), admin: true, ..UserInfo::default() }]);
         }
         let query = parse_query(text, &Parameters::new()).expect("failed to parse the query");
         let resolve = |statement| ResolvedStatement::new(statement, database, "");
@@ -260,10 +264,16 @@ mod tests {
     }
 
     #[test]
-    fn field_drops_and_renames_require_an_admin() {
+    fn field_drops_renames_tokens_and_limits_require_an_admin() {
         let (owner, admin) =
             (user(&[("db", Privilege::All), ("x", Privilege::All)]), UserInfo { admin: true, ..user(&[]) });
         for text in [
+            "CREATE TOKEN t FOR u",
+            "DROP TOKEN t FOR u",
+            "SHOW TOKENS FOR u",
+            "SHOW USER USAGE",
+            "ALTER DATABASE db SERIES LIMIT 0",
+            "SHOW SERIES LIMITS",
             "DROP FIELD f FROM m",
             "ALTER DATABASE db RENAME TO x",
             "ALTER RETENTION POLICY p ON db RENAME TO x",

@@ -145,12 +145,11 @@ mod tests {
         retried.begin_attempt(&backend.metadata());
         backend.rename_and_reuse_name();
         let mut meta = ClusterMeta::clone(&backend.metadata());
-        meta.users.push(tidemark_meta::UserInfo {
+        meta.users = tidemark_meta::Users::from_iter([tidemark_meta::UserInfo {
             name: "me".into(),
-            hash: String::new(),
-            admin: false,
-            privileges: vec![("old".into(), Privilege::Write)],
-        });
+            privileges: vec![tidemark_meta::Grant::new("old", Privilege::Write)],
+            ..Default::default()
+        }]);
         for (mut batch, expected) in [(retried, true), (request(""), false)] {
             batch.begin_attempt(&meta);
             assert_eq!(reauthorize("me", &batch, &meta).is_ok(), expected);

@@ -73,6 +73,9 @@ pub(crate) async fn execute(
             ddl::warn_of_single_replica(environment, &alter.database, &alter.name, sink).await
         }
         Statement::RenameDatabase { name, new_name } => ddl::rename(environment, name, None, new_name).await,
+        Statement::SetSeriesLimit { database, max } => {
+            ddl::propose(environment, Command::SetSeriesLimit { database: database.clone(), max: *max }).await
+        }
         Statement::RenameRetentionPolicy { name, database, new_name } => {
             ddl::rename(environment, database, Some(name), new_name).await
         }
@@ -106,13 +109,16 @@ pub(crate) async fn execute(
         }
         Statement::SetPassword { name, password } => user::set_password(environment, name, password).await,
         Statement::Grant { privilege, database, user } => {
-            user::set_privilege(environment, user, database, user::to_meta_privilege(*privilege)).await
+            user::grant(environment, user, database, *privilege).await
         }
         Statement::Revoke { privilege, database, user } => {
             user::revoke(environment, user, database, *privilege).await
         }
         Statement::GrantAdmin { user } => user::set_admin(environment, user, true).await,
         Statement::RevokeAdmin { user } => user::set_admin(environment, user, false).await,
+        Statement::CreateToken { .. } | Statement::DropToken { .. } | Statement::ShowTokens { .. } => {
+            Err(QueryError::statement("not implemented"))
+        }
 
         Statement::Delete(statement) => delete::delete(statement, &request, source, environment).await,
         Statement::DropSeries(statement) => {
@@ -142,6 +148,11 @@ pub(crate) async fn execute(
             show::cardinality::cardinality(statement, &request, source, sink).await
         }
 
+        Statement::ShowDatabaseUsage | Statement::ShowMeasurementUsage { .. } => {
+            Err(QueryError::statement("not implemented"))
+        }
+
+        Statement::ShowSeriesLimits => show::meta::series_limits(&meta, sink).await,
         Statement::ShowDatabases => show::meta::databases(&meta, context.user.as_ref(), sink).await,
         Statement::ShowRetentionPolicies { .. } => {
             show::meta::retention_policies(&meta, request.required_database()?, sink).await
@@ -161,7 +172,10 @@ pub(crate) async fn execute(
         Statement::ShowProblems => show::meta::problems(&environment.problems().await, sink).await,
         Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
 
-        Statement::ShowQueries => {
+        Statement::ShowUserUsage | Statement::ShowQueries { is_full: true } => {
+            Err(QueryError::statement("not implemented"))
+        }
+        Statement::ShowQueries { is_full: false } => {
             let mut running = environment.running_queries().await?;
             running.queries.retain(|query| context.may_read(&query.database));
             for node in &running.unreachable {

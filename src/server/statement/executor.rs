@@ -160,6 +160,9 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | DropSubscription { .. }
         | CreateUser { .. }
         | DropUser { .. }
+        | CreateToken { .. }
+        | DropToken { .. }
+        | SetSeriesLimit { .. }
         | SetPassword { .. }
         | Grant { .. }
         | Revoke { .. }
@@ -323,7 +326,7 @@ impl Executor {
         let query_context = QueryContext::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
         let admission = match statement {
-            Statement::ShowQueries | Statement::KillQuery { .. } => AdmissionClass::Exempt,
+            Statement::ShowQueries { .. } | Statement::KillQuery { .. } => AdmissionClass::Exempt,
             _ if request.user.as_ref().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
             _ => AdmissionClass::Normal,
         };
@@ -587,7 +590,7 @@ fn reads_cluster_state(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(_) => true,
-        ShowQueries | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => false,
+        ShowQueries { .. } | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => false,
         _ => !is_mutation(statement),
     }
 }
@@ -623,6 +626,9 @@ fn waits_for_leases(statement: &Statement) -> bool {
             | DropContinuousQuery { .. }
             | DropSubscription { .. }
             | DropUser { .. }
+            | CreateToken { .. }
+            | DropToken { .. }
+            | SetSeriesLimit { .. }
             | DropServer { .. }
             | CreateRetentionPolicy(ast::CreateRetentionPolicy { default: true, .. })
             | AlterRetentionPolicy(ast::AlterRetentionPolicy { default: true, .. })

@@ -385,7 +385,7 @@ fn show_queries_names_nodes_and_warns_if_unreachable() {
     let server = Server { is_clustered: true, ..Server::new() };
     let mut sink = CollectingSink::default();
     let context = Context { user: None, now: 0, budget_bytes: 0, yield_budget: Default::default() };
-    let statement = ResolvedStatement::new(Statement::ShowQueries, "", "");
+    let statement = ResolvedStatement::new(Statement::ShowQueries { is_full: false }, "", "");
     block_on(execute(&statement, &context, &server.source, &server, &mut sink))
         .expect("failed to run SHOW QUERIES");
     assert_eq!(

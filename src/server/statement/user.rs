@@ -37,7 +37,29 @@ pub(crate) async fn set_admin(environment: &impl Environment, user: &str, admin:
     ddl::propose(environment, Command::SetAdmin { user: user.to_owned(), admin }).await
 }
 
-pub(crate) async fn set_privilege(
+pub(crate) async fn grant(
+    environment: &impl Environment,
+    user: &str,
+    database: &str,
+    granted: Privilege,
+) -> Result<()> {
+    match to_meta_privilege(granted) {
+        Some(privilege) => set_privilege(environment, user, database, privilege).await,
+        None => set_append(environment, user, database, true).await,
+    }
+}
+
+async fn set_append(
+    environment: &impl Environment,
+    user: &str,
+    database: &str,
+    is_granted: bool,
+) -> Result<()> {
+    let command = Command::SetAppend { user: user.to_owned(), database: database.to_owned(), is_granted };
+    ddl::propose(environment, command).await
+}
+
+async fn set_privilege(
     environment: &impl Environment,
     user: &str,
     database: &str,
@@ -55,7 +77,9 @@ pub(crate) async fn revoke(
     database: &str,
     revoked: Privilege,
 ) -> Result<()> {
-    let privilege = to_meta_privilege(revoked);
+    let Some(privilege) = to_meta_privilege(revoked) else {
+        return set_append(environment, user, database, false).await;
+    };
     let command =
         Command::RevokePrivilege { user: user.to_owned(), database: database.to_owned(), privilege };
     match ddl::propose_bound(environment, command).await {
@@ -68,12 +92,13 @@ pub(crate) async fn revoke(
     }
 }
 
-/// Converts an InfluxQL privilege to its metadata representation.
-pub(crate) fn to_meta_privilege(privilege: Privilege) -> MetaPrivilege {
+/// Converts an InfluxQL privilege to its metadata representation. `APPEND` has none: it is a flag of a grant.
+fn to_meta_privilege(privilege: Privilege) -> Option<MetaPrivilege> {
     match privilege {
-        Privilege::None => MetaPrivilege::None,
-        Privilege::Read => MetaPrivilege::Read,
-        Privilege::Write => MetaPrivilege::Write,
-        Privilege::All => MetaPrivilege::All,
+        Privilege::None => Some(MetaPrivilege::None),
+        Privilege::Read => Some(MetaPrivilege::Read),
+        Privilege::Write => Some(MetaPrivilege::Write),
+        Privilege::All => Some(MetaPrivilege::All),
+        Privilege::Append => None,
     }
 }

@@ -232,6 +232,7 @@ mod tests {
             default_retention_policy: "week".to_owned(),
             retention_policies: vec![week, policy("year", &[(4, true, &[6])])],
             continuous_queries: Vec::new(),
+            series_limit: Default::default(),
         };
         let mut all = Vec::new();
         let mut visit = |statistic: &Statistic| all.push(statistic.clone());

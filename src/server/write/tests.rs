@@ -59,6 +59,7 @@ fn database_info(id: u64, duration: i64) -> Arc<DatabaseInfo> {
         default_retention_policy: "autogen".to_owned(),
         retention_policies: vec![policy(id + 1, "autogen", duration), policy(id + 2, "other", 0)],
         continuous_queries: Vec::new(),
+        series_limit: Default::default(),
     })
 }
 

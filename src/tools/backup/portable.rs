@@ -72,7 +72,7 @@ impl Staging {
         snapshot: &Snapshot,
         mut unscoped: ClusterMeta,
     ) -> Result<(String, usize)> {
-        unscoped.users.retain(|_| snapshot.scope.database.is_none());
+        unscoped.users.edit().retain(|_| snapshot.scope.database.is_none());
         let checkout = Checkout::new(TempDir::new_in(self.directory.path())?);
         for shard in legacy::shards(&snapshot.meta) {
             if let Ok(stored) = snapshot.shard(shard.shard) {

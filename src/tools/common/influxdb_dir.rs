@@ -78,7 +78,7 @@ fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDef
 /// Converts the metadata to InfluxDB's format. Prints the users whose passwords influxd cannot verify.
 pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMeta> {
     let (mut users, mut locked_users) = (Vec::new(), Vec::new());
-    for user in &meta.users {
+    for user in meta.users.iter() {
         let mut hash = user.hash.clone();
         if !hash.starts_with("$2") {
             locked_users.push(user.name.as_str());
@@ -86,9 +86,9 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMet
             let password: [u8; 32] = std::array::from_fn(|at| RandomState::new().hash_one(at) as u8 | 1);
             hash = bcrypt::hash(password, BCRYPT_COST).map_err(Error::other)?;
         }
-        let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
-            database: database.clone(),
-            privilege: match privilege {
+        let privileges = user.privileges.iter().map(|grant| influxdb::Privilege {
+            database: grant.database.clone(),
+            privilege: match grant.privilege {
                 Privilege::None => 0,
                 Privilege::Read => 1,
                 Privilege::Write => 2,

@@ -2,7 +2,7 @@
 
 use tidemark_engine::data::DatabaseId;
 use tidemark_meta::{
-    ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
+    ContinuousQueryRun, Grant, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
 };
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
@@ -63,11 +63,17 @@ fn to_user(user: &influxdb::User) -> UserInfo {
             3 => Privilege::All,
             _ => Privilege::None,
         };
-        (granted.database.clone(), privilege)
+        Grant::new(&granted.database, privilege)
     });
     // InfluxDB writes only bcrypt hashes. Any other is replaced with one that is rejected.
     let hash = if user.hash.starts_with("$2") { user.hash.clone() } else { "unknown".to_owned() };
-    UserInfo { name: user.name.clone(), hash, admin: user.admin, privileges: privileges.collect() }
+    UserInfo {
+        name: user.name.clone(),
+        hash,
+        admin: user.admin,
+        privileges: privileges.collect(),
+        tokens: Vec::new(),
+    }
 }
 
 #[cfg(test)]

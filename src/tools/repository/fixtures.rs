@@ -30,6 +30,7 @@ pub(crate) fn meta(text: &str) -> ClusterMeta {
             default_retention_policy: String::new(),
             retention_policies: policies.map(Arc::new).collect(),
             continuous_queries: Vec::new(),
+            series_limit: Default::default(),
         }
     });
     ClusterMeta { cluster_id: 1, databases: databases.map(Arc::new).collect(), ..ClusterMeta::default() }

@@ -106,9 +106,11 @@ impl Scope {
         self.retain_policies(meta);
         retain_groups(meta, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
         if self.database.is_some() {
-            meta.users.retain_mut(|user| {
-                user.privileges.retain(|(database, _)| self.has_database(database));
-                (user.hash, user.admin) = Default::default();
+            meta.users.edit().retain_mut(|user| {
+                let user = Arc::make_mut(user);
+                user.privileges.retain(|grant| self.has_database(&grant.database));
+                user.clear_credentials();
+                user.admin = false;
                 !user.privileges.is_empty()
             });
         }

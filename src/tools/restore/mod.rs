@@ -235,7 +235,7 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
     if request.selects_points() {
         // A restore of some points must not bring back dropped users.
-        schema.users.iter_mut().for_each(|user| user.hash.clear());
+        schema.users.iter_mut().for_each(|user| user.clear_credentials());
         let has_services = schema.queries().next().is_some()
             || schema.policies().any(|(_, it)| !it.subscriptions.is_empty());
         let text =

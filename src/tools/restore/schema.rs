@@ -11,7 +11,7 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let meta = combine::objects(snapshots);
     Schema {
         databases: meta.databases.iter().map(|info| convert_database(info, snapshots)).collect(),
-        users: meta.users.clone(),
+        users: meta.users.iter().map(|user| user.as_ref().clone()).collect(),
         is_selection: snapshots.iter().all(|it| it.scope.database.is_some() || it.scope.policy.is_some()),
         ..Schema::default()
     }

@@ -29,16 +29,17 @@ pub(crate) fn objects(snapshots: &[Snapshot]) -> ClusterMeta {
                 }));
             }
         }
+        let users = combined.users.edit();
         for info in meta.users.iter().filter(|_| newer.iter().all(|it| it.scope.database.is_some())) {
-            let at = combined.users.iter().position(|user| user.name == info.name).unwrap_or_else(|| {
-                combined.users.push(UserInfo { privileges: Vec::new(), ..info.clone() });
-                combined.users.len() - 1
+            let at = users.iter().position(|user| user.name == info.name).unwrap_or_else(|| {
+                users.push(Arc::new(UserInfo { privileges: Vec::new(), ..UserInfo::clone(info) }));
+                users.len() - 1
             });
-            let user = &mut combined.users[at];
+            let user = Arc::make_mut(&mut users[at]);
             if scope.database.is_none() {
-                (user.hash, user.admin) = (info.hash.clone(), info.admin);
+                (user.hash, user.admin, user.tokens) = (info.hash.clone(), info.admin, info.tokens.clone());
             }
-            user.privileges.extend(info.privileges.iter().filter(|(database, _)| is_new(database)).cloned());
+            user.privileges.extend(info.privileges.iter().filter(|grant| is_new(&grant.database)).cloned());
         }
     }
     combined

@@ -77,6 +77,7 @@ fn metadata() -> ClusterMeta {
         default_retention_policy: "p".to_owned(),
         retention_policies: vec![Arc::new(policy)],
         continuous_queries: Vec::new(),
+        series_limit: Default::default(),
     };
     ClusterMeta { databases: vec![Arc::new(database)], ..ClusterMeta::default() }
 }

@@ -57,7 +57,8 @@ impl Run {
         let meta = &self.audit.borrow().meta;
         let name = database(meta).map_or("", |database| &database.name);
         let mut held = meta.user(user).into_iter().flat_map(|user| &user.privileges);
-        let is_held = held.any(|(on, held)| on == name && [*privilege, Privilege::All].contains(held));
+        let is_held =
+            held.any(|it| it.database == name && [*privilege, Privilege::All].contains(&it.privilege));
         match expected {
             Some(false) if is_held => Err(format!("{user} still has the revoked privilege {privilege:?}")),
             Some(true) if !is_held => Err(format!("{user} has lost the privilege {privilege:?}")),

@@ -50,6 +50,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         default_retention_policy: policy.name.clone(),
         retention_policies: vec![Arc::new(policy)],
         continuous_queries: Vec::new(),
+        series_limit: Default::default(),
     };
     ClusterMeta { index, databases: vec![Arc::new(database)], ..cluster(3, 3) }
 }

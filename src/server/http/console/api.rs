@@ -73,10 +73,8 @@ impl Http {
         let meta = self.cores.view().current();
         let auth_enabled = self.config.http.auth_enabled;
         let privileges = user.map(|user| user.privileges.as_slice()).unwrap_or_default();
-        let databases: Map<String, Value> = privileges
-            .iter()
-            .map(|(database, privilege)| (database.clone(), json!(privilege.name())))
-            .collect();
+        let databases: Map<String, Value> =
+            privileges.iter().map(|grant| (grant.database.clone(), json!(grant.name()))).collect();
         json!({
             "user": user.map(|user| &user.name),
             "admin": user.map_or(!auth_enabled, |user| user.admin),

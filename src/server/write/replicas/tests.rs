@@ -332,6 +332,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         default_retention_policy: "autogen".to_owned(),
         retention_policies: vec![Arc::new(policy)],
         continuous_queries: Vec::new(),
+        series_limit: Default::default(),
     };
     let node = |id| NodeInfo {
         id: NodeId(id),

@@ -2,8 +2,8 @@
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
-    ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec,
-    UserInfo, WriteLimitsChange,
+    ClusterMeta, Command, Grant, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec, UserInfo,
+    WriteLimitsChange,
 };
 
 use super::object::{Object, Objects};
@@ -108,12 +108,11 @@ impl Planner<'_> {
             let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
             self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
         }
-        for (database, privilege) in &user.privileges {
-            self.add_grant(&user.name, database, *privilege);
-        }
+        user.privileges.iter().for_each(|grant| self.add_grant(&user.name, grant));
     }
 
-    fn add_grant(&mut self, user: &str, database: &str, privilege: Privilege) {
+    fn add_grant(&mut self, user: &str, grant: &Grant) {
+        let database = grant.database.as_str();
         let object = Object::Grant { user: user.to_owned(), database: database.to_owned() };
         let reason = if !self.schema.databases.iter().any(|listed| listed.name == database) {
             Some("is not included")
@@ -124,12 +123,15 @@ impl Planner<'_> {
         if let Some(reason) = reason {
             return self.plan.push(Line::LeftOut, format!("{object}, because that database {reason}"));
         }
-        let mut existing = self.target.user(user).into_iter().flat_map(|it| &it.privileges);
-        if existing.any(|it| it.0 == database && it.1 != privilege) {
+        if self.target.user(user).and_then(|it| it.grant(database)).is_some_and(|it| it != grant) {
             self.plan.push(Line::Keep, format!("{object}, which differs from the source"));
         }
         let (user, database) = (user.to_owned(), database.to_owned());
-        self.expect(object, "", Command::SetPrivilege { user, database, privilege });
+        let command = match grant.is_append {
+            true => Command::SetAppend { user, database, is_granted: true },
+            false => Command::SetPrivilege { user, database, privilege: grant.privilege },
+        };
+        self.expect(object, "", command);
     }
 }
 

@@ -28,9 +28,7 @@ impl Object {
             Self::DefaultPolicy { database } => meta.retention_policy(database, "").is_some(),
             Self::User(name) => meta.user(name).is_some(),
             // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.
-            Self::Grant { user, database } => {
-                meta.user(user).is_some_and(|it| it.privileges.iter().any(|(name, _)| name == database))
-            }
+            Self::Grant { user, database } => meta.user(user).is_some_and(|it| it.grant(database).is_some()),
             Self::Query { database, name } => meta
                 .database(database)
                 .is_some_and(|it| it.continuous_queries.iter().any(|it| it.name == *name)),

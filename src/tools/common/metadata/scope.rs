@@ -21,8 +21,8 @@ impl Schema {
             database.policies.retain(|candidate| policy.is_none_or(|name| candidate.name == name));
         }
         for user in &mut self.users {
-            user.hash.clear();
-            user.privileges.retain(|(name, _)| self.databases.iter().any(|database| database.name == *name));
+            user.clear_credentials();
+            user.privileges.retain(|grant| self.databases.iter().any(|it| it.name == grant.database));
         }
         self.users.retain(|user| !user.privileges.is_empty());
     }
@@ -39,7 +39,7 @@ impl Schema {
             if let Some(name) = new_database {
                 name.clone_into(&mut database.name);
                 let grants = self.users.iter_mut().flat_map(|user| &mut user.privileges);
-                grants.filter(|grant| grant.0 == old.name).for_each(|grant| name.clone_into(&mut grant.0));
+                grants.filter(|it| it.database == old.name).for_each(|it| name.clone_into(&mut it.database));
             }
             if let (Some(name), [policy]) = (new_policy, &mut database.policies[..]) {
                 if database.default_policy == policy.name {
@@ -100,7 +100,7 @@ fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Res
 
 #[cfg(test)]
 mod tests {
-    use tidemark_meta::{Privilege, SubscriptionInfo, SubscriptionMode, UserInfo};
+    use tidemark_meta::{Grant, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo};
 
     use super::super::Policy;
     use super::*;
@@ -132,8 +132,8 @@ mod tests {
         let user = |database: &str| UserInfo {
             name: database.into(),
             hash: "hash".into(),
-            admin: false,
-            privileges: vec![(database.into(), Privilege::Read)],
+            privileges: vec![Grant::new(database, Privilege::Read)],
+            ..UserInfo::default()
         };
         let other = Database { name: "other".into(), ..Database::default() };
         let (databases, users) = (vec![database, other], vec![user("d"), user("other")]);
@@ -165,11 +165,8 @@ mod tests {
         let selected = Schema { is_copy: true, ..schema.clone() };
         assert!(schema.rename(Some("d"), Some("a")).is_empty() && schema == selected);
         assert_eq!(schema.rename(Some("e"), Some("c")).len(), 1);
-        let privileges = vec![("e".into(), Privilege::Read)];
-        assert_eq!(
-            schema.users,
-            [UserInfo { name: "d".into(), hash: String::new(), admin: false, privileges }]
-        );
+        let privileges = vec![Grant::new("e", Privilege::Read)];
+        assert_eq!(schema.users, [UserInfo { name: "d".into(), privileges, ..UserInfo::default() }]);
         assert_eq!(schema.databases[0].default_policy, "c");
         assert_eq!(schema.databases[0].policies, [Policy { name: "c".into(), ..Policy::default() }]);
     }
