@@ -191,6 +191,9 @@ impl Http {
             | Command::AlterRetentionPolicy { .. }
             | Command::CreateUser { .. }
             | Command::SetPrivilege { .. }
+            | Command::SetAppend { .. }
+            | Command::CreateTokens { .. }
+            | Command::SetSeriesLimit { .. }
             | Command::CreateContinuousQuery { .. }
             | Command::RecordContinuousQueryRuns { .. }
             | Command::RecordRepository { .. }

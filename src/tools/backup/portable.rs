@@ -17,7 +17,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_meta::ClusterMeta;
 
-use crate::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
+use crate::common::influxdb_dir::{left_out_metadata, to_influxdb_meta, write_tsm_files};
 use crate::common::owned_dir::{
     Layout, OwnedDirectory, create_private_directory, private_file, write_private,
 };
@@ -124,6 +124,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
             "lastModified": 0,
         }));
     }
+    left_out_metadata(unscoped).iter().for_each(|text| outln!("left out: {text}"));
     let inner = to_influxdb_meta(unscoped)?.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };

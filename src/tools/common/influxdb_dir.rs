@@ -11,6 +11,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
+use super::metadata::describe_tokens;
 use super::tsm1_files;
 use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, policies};
@@ -73,6 +74,22 @@ fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDef
          `tidemarkd inspect export` has them",
         field_type.name()
     )
+}
+
+/// Describes the metadata that InfluxDB has no equivalent for. `APPEND` becomes no privilege, because `WRITE`
+/// would allow deletes.
+pub(crate) fn left_out_metadata(meta: &ClusterMeta) -> Vec<String> {
+    let mut objects = Vec::new();
+    for user in meta.users.iter() {
+        objects.extend((!user.tokens.is_empty()).then(|| describe_tokens(&user.name, user.tokens.len())));
+        let grants = user.privileges.iter().filter(|grant| grant.is_append);
+        objects.extend(
+            grants.map(|it| format!("the APPEND privilege of user {} on {}", user.name, it.database)),
+        );
+    }
+    let limited = meta.databases.iter().filter(|database| database.series_limit.max != 0);
+    objects.extend(limited.map(|database| format!("the series limit of {}", database.name)));
+    objects.into_iter().map(|object| object + ", which InfluxDB's format cannot hold").collect()
 }
 
 /// Converts the metadata to InfluxDB's format. Prints the users whose passwords influxd cannot verify.

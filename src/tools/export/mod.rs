@@ -11,7 +11,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 
 use super::common::file_owner::{Owner, create_owned_dir, give_away};
-use super::common::influxdb_dir::{Written, to_influxdb_meta, write_tsm_files};
+use super::common::influxdb_dir::{Written, left_out_metadata, to_influxdb_meta, write_tsm_files};
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::plan::{Line, Plan};
 use super::common::temp_dir::TempDir;
@@ -56,6 +56,7 @@ fn print_plan(mut plan: Plan, meta: &ClusterMeta, args: &ExportArgs) -> Result<b
         );
     }
     plan.extend(Line::Create, meta.users.iter().map(|user| format!("user {}", user.name)));
+    plan.extend(Line::LeftOut, left_out_metadata(meta));
     plan.carry_out(args.dry_run, Ok)
 }
 

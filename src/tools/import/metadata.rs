@@ -30,6 +30,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         default_policy: database.default_policy.clone(),
         policies: database.policies.iter().map(to_policy).collect(),
         continuous_queries: database.continuous_queries.iter().map(to_query).collect(),
+        series_limit: 0,
     });
     let users = metadata.users.iter().map(to_user).collect();
     Schema { databases: databases.collect(), users, ..Schema::default() }

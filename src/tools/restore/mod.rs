@@ -24,9 +24,9 @@ use std::time::Instant;
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::data::ShardId;
-use tidemark_meta::ClusterMeta;
 use tidemark_meta::apply::check_name;
 use tidemark_meta::directory_kind::is_backup;
+use tidemark_meta::{ClusterMeta, MetaError};
 
 use self::data::GroupRestore;
 use self::destination::Identities;
@@ -38,7 +38,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{
-    ExistingResults, Objects, Queries, Schema, plan_containers, plan_subscriptions,
+    ExistingResults, Objects, Queries, Schema, plan_containers, plan_series_limits, plan_subscriptions,
 };
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
@@ -97,6 +97,7 @@ struct Restore<'a> {
     replace: bool,
     schema: Schema,
     containers: Objects,
+    series_limits: Objects,
     tasks: Vec<Task<'a>>,
     services: (Queries, Objects),
 }
@@ -114,6 +115,15 @@ impl<'a> Restore<'a> {
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
         let containers = plan_containers(&schema, &target.meta, plan);
+        let series_limits =
+            plan_series_limits(&schema, &target.meta, selected.request.selects_points(), plan);
+        // A stopped server is started with this release.
+        if target.client().is_some() {
+            let object =
+                [&containers, &series_limits].iter().find_map(|it| it.first_unsupported(&target.meta));
+            let conflict = |object| format!("{object}: {}", MetaError::UpgradeIncomplete);
+            plan.extend(Line::Conflict, object.map(conflict));
+        }
         let mut tasks = tasks::tasks(&selected.parts(), names, &target.meta);
         let expiry = Expiry::for_restore(&schema, target, args)?;
         let groups = tasks.iter().filter(|it| it.bytes() > 0 || expiry.is_expired(&it.target));
@@ -133,7 +143,16 @@ impl<'a> Restore<'a> {
                 plan_subscriptions(&schema, target, choice, plan),
             );
         }
-        Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, services })
+        Ok(Self {
+            selected,
+            target,
+            replace: args.replace,
+            schema,
+            containers,
+            series_limits,
+            tasks,
+            services,
+        })
     }
 
     /// `is_complete` says whether the plan is.
@@ -150,6 +169,7 @@ impl<'a> Restore<'a> {
         let mut metadata = self.containers.create(client)?;
         pinned.merge(PinnedNames::new(&self.schema, &client.metadata()?));
         let (missing, values) = self.restore_data(client, &pinned, temp_parent)?;
+        metadata.merge(self.series_limits.create(client)?);
         metadata.merge(self.services.0.create(client, &missing)?);
         metadata.merge(self.services.1.create(client)?);
         pinned.check(&client.metadata()?)?;

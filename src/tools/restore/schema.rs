@@ -23,6 +23,7 @@ fn convert_database(info: &DatabaseInfo, snapshots: &[Snapshot]) -> Database {
         default_policy: info.default_retention_policy.clone(),
         policies: info.retention_policies.iter().map(|it| convert_policy(it)).collect(),
         continuous_queries: Vec::new(),
+        series_limit: info.series_limit.max,
     };
     for query in &info.continuous_queries {
         let mut query = ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: None };

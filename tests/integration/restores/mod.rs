@@ -1,6 +1,7 @@
 //! Restoring from a backup.
 
 mod catch_up;
+mod credentials_and_limits;
 mod field_types;
 mod restore_gaps;
 mod restore_influxdb;

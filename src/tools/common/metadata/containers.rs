@@ -1,18 +1,21 @@
-//! Plans and creates what must exist before the points: databases, retention policies, users and grants.
+//! Plans and creates what must exist before the points: databases, policies, users, tokens and grants.
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
-    ClusterMeta, Command, Grant, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec, UserInfo,
-    WriteLimitsChange,
+    ClusterMeta, Command, Grant, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec, TokenInfo,
+    UserInfo, WriteLimitsChange,
 };
 
-use super::object::{Object, Objects};
+use super::object::{Object, Objects, describe_tokens};
 use super::{Database, Policy, Schema};
 use crate::Result;
 use crate::common::plan::{Line, Plan};
 
 /// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
+
+/// Keeps a request under 40 kB. The server reserves many times its size to decode it.
+const TOKENS_PER_COMMAND: usize = 200;
 
 pub(crate) fn plan_containers(schema: &Schema, target: &ClusterMeta, plan: &mut Plan) -> Objects {
     let mut planner = Planner { schema, target, plan, expected: Objects::default() };
@@ -107,8 +110,32 @@ impl Planner<'_> {
         if let Some(hash) = hash.cloned() {
             let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
             self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
+            self.add_tokens(user, existing.is_none());
         }
         user.privileges.iter().for_each(|grant| self.add_grant(&user.name, grant));
+    }
+
+    /// Only a user that this run creates gets its tokens. An existing one may be another user of the same
+    /// name, or may have had them revoked.
+    fn add_tokens(&mut self, user: &UserInfo, is_new: bool) {
+        let name = &user.name;
+        if !is_new {
+            let is_present = |token: &TokenInfo| {
+                self.target.users.by_token(&token.hash).is_some_and(|(owner, _)| owner.name == *name)
+            };
+            let count = user.tokens.iter().filter(|token| !is_present(token)).count();
+            let advice = "because the user already exists; to restore tokens, drop the user first";
+            let line = (count > 0).then(|| format!("{}, {advice}", describe_tokens(name, count)));
+            return self.plan.extend(Line::LeftOut, line);
+        }
+        let count = user.tokens.len();
+        self.plan.extend(Line::Create, (count > 0).then(|| describe_tokens(name, count)));
+        for tokens in user.tokens.chunks(TOKENS_PER_COMMAND) {
+            let tokens = Vec::from_iter(tokens.iter().map(|token| TokenInfo::clone(token)));
+            let object =
+                Object::Tokens { user: name.clone(), hashes: tokens.iter().map(|it| it.hash).collect() };
+            self.expected.0.push((object, Some(Command::CreateTokens { user: name.clone(), tokens })));
+        }
     }
 
     fn add_grant(&mut self, user: &str, grant: &Grant) {
@@ -165,5 +192,37 @@ fn check_hash(hash: &str) -> Result<()> {
         )
         .into()),
         Some(_) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tidemark_meta::{Feature, TokenHash};
+
+    use super::*;
+
+    #[test]
+    fn tokens_and_append_grants_need_an_upgraded_target() {
+        let token = TokenInfo { name: "t".into(), hash: TokenHash([1; 32]), created_at: 0, expires_at: None };
+        let user = UserInfo { name: "u".into(), hash: "$argon2id$".into(), ..UserInfo::default() };
+        for (user, expected) in [
+            (UserInfo { tokens: vec![Arc::new(token)], ..user.clone() }, Some("1 token of user u")),
+            (
+                UserInfo { privileges: vec![Grant::append("d")], ..user.clone() },
+                Some("the privilege of user u on d"),
+            ),
+            (user, None),
+        ] {
+            let databases = vec![Database { name: "d".into(), ..Database::default() }];
+            let schema = Schema { databases, users: vec![user], ..Schema::default() };
+            let unsupported = |feature_level| {
+                let target = ClusterMeta { feature_level, ..ClusterMeta::default() };
+                plan_containers(&schema, &target, &mut Plan::default()).first_unsupported(&target)
+            };
+            assert_eq!(unsupported(Feature::Tokens.level() - 1).as_deref(), expected);
+            assert_eq!(unsupported(Feature::Tokens.level()), None);
+        }
     }
 }

@@ -10,6 +10,7 @@
 //! scope.rs          selects and renames a database or retention policy
 //! expiry.rs         explains how to restore points that would expire at once
 //! containers.rs     databases, retention policies and users, which are created before the points
+//! series_limits.rs  series limits, which are set after the points
 //! queries.rs        continuous queries, which are created after the points
 //! missed_windows.rs waits until the server has computed the windows that those queries have missed
 //! subscriptions.rs  subscriptions, which are created last
@@ -22,6 +23,7 @@ mod missed_windows;
 mod object;
 mod queries;
 mod scope;
+mod series_limits;
 mod subscriptions;
 
 use tidemark_cli::outln;
@@ -32,8 +34,9 @@ use tidemark_meta::{ClusterMeta, ContinuousQueryRun, SubscriptionInfo, UserInfo,
 use tidemark_query::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
-pub(crate) use self::object::Objects;
+pub(crate) use self::object::{Objects, describe_tokens};
 pub(crate) use self::queries::Queries;
+pub(crate) use self::series_limits::plan_series_limits;
 pub(crate) use self::subscriptions::plan_subscriptions;
 use crate::{Error, Result};
 
@@ -61,6 +64,8 @@ pub(crate) struct Database {
     pub default_policy: String,
     pub policies: Vec<Policy>,
     pub continuous_queries: Vec<ContinuousQuery>,
+    /// 0 means no limit.
+    pub series_limit: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]

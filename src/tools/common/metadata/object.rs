@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tidemark_meta::{ClusterMeta, Command};
+use tidemark_meta::{ClusterMeta, Command, Feature, TokenHash};
 
 use super::Outcome;
 use crate::Result;
@@ -16,6 +16,8 @@ pub(super) enum Object {
     DefaultPolicy { database: String },
     User(String),
     Grant { user: String, database: String },
+    Tokens { user: String, hashes: Vec<TokenHash> },
+    SeriesLimit { database: String },
     Query { database: String, name: String },
     Subscription { database: String, policy: String, name: String },
 }
@@ -29,6 +31,12 @@ impl Object {
             Self::User(name) => meta.user(name).is_some(),
             // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.
             Self::Grant { user, database } => meta.user(user).is_some_and(|it| it.grant(database).is_some()),
+            Self::Tokens { user, hashes } => {
+                hashes.iter().all(|hash| meta.users.by_token(hash).is_some_and(|it| it.0.name == *user))
+            }
+            Self::SeriesLimit { database } => {
+                meta.database(database).is_some_and(|it| it.series_limit.max != 0)
+            }
             Self::Query { database, name } => meta
                 .database(database)
                 .is_some_and(|it| it.continuous_queries.iter().any(|it| it.name == *name)),
@@ -47,6 +55,8 @@ impl fmt::Display for Object {
             Self::DefaultPolicy { database } => write!(f, "the default retention policy of {database}"),
             Self::User(name) => write!(f, "user {name}"),
             Self::Grant { user, database } => write!(f, "the privilege of user {user} on {database}"),
+            Self::Tokens { user, hashes } => f.write_str(&describe_tokens(user, hashes.len())),
+            Self::SeriesLimit { database } => write!(f, "the series limit of {database}"),
             Self::Query { database, name } => write!(f, "continuous query {name} of {database}"),
             Self::Subscription { database, policy, name } => {
                 write!(f, "subscription {name} of {database}.{policy}")
@@ -55,17 +65,38 @@ impl fmt::Display for Object {
     }
 }
 
+pub(crate) fn describe_tokens(user: &str, count: usize) -> String {
+    format!("{count} {} of user {user}", if count == 1 { "token" } else { "tokens" })
+}
+
 /// The objects that the target must have in the end, each with the command that creates it. There is none if
 /// the plan found the object.
 #[derive(Default)]
 pub(crate) struct Objects(pub(super) Vec<(Object, Option<Command>)>);
 
 impl Objects {
+    /// Returns the first object that a cluster cannot create until its nodes have been upgraded.
+    pub(crate) fn first_unsupported(&self, target: &ClusterMeta) -> Option<String> {
+        let is_unsupported = |command: &Command| match command {
+            Command::CreateTokens { .. } => !target.supports(Feature::Tokens),
+            Command::SetAppend { .. } => !target.supports(Feature::AppendGrants),
+            Command::SetSeriesLimit { .. } => !target.supports(Feature::SeriesLimits),
+            _ => false,
+        };
+        let (object, _) = self.0.iter().find(|(_, command)| command.as_ref().is_some_and(is_unsupported))?;
+        Some(object.to_string())
+    }
+
     /// Creates the objects in order, and reads them back. A failed object does not stop the others.
     pub(crate) fn create(&self, target: &AdminClient) -> Result<Outcome> {
         let (before, mut outcome) = (target.metadata()?, Outcome::default());
         let results = Vec::from_iter(self.0.iter().map(|(object, command)| {
-            command.as_ref().filter(|_| !object.exists(&before)).map(|command| target.propose(command))
+            command.as_ref().filter(|_| !object.exists(&before)).map(|command| match object {
+                Object::Tokens { user, .. } if before.user(user).is_some() => {
+                    Err("someone else has created the user meanwhile".into())
+                }
+                _ => target.propose(command),
+            })
         }));
         let after = target.metadata()?;
         for ((object, _), result) in self.0.iter().zip(results) {

@@ -128,6 +128,7 @@ mod tests {
             default_policy: "a".into(),
             policies: vec![policy("a"), policy("b")],
             continuous_queries: vec![query],
+            series_limit: 0,
         };
         let user = |database: &str| UserInfo {
             name: database.into(),
