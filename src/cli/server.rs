@@ -317,7 +317,7 @@ pub struct Login {
     /// Name of an admin user on the running server. Default: `INFLUX_USERNAME`.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub username: String,
-    /// Password of that user. Default: `INFLUX_PASSWORD`.
+    /// Password of that user, or a token, which needs no name. Default: `INFLUX_PASSWORD`.
     #[arg(long, default_value = "")]
     pub password: String,
     /// Do not verify the server's HTTPS certificate.

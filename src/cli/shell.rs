@@ -44,7 +44,8 @@ pub struct Flags {
     /// User to authenticate as. Default: `INFLUX_USERNAME`.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub username: String,
-    /// Password of the user. Use `-password ''` to be prompted for it. Default: `INFLUX_PASSWORD`.
+    /// Password of the user, or a token. Use `-password ''` to be prompted for it. Default:
+    /// `INFLUX_PASSWORD`.
     #[arg(long)]
     pub password: Option<String>,
     /// Database to use. `-import` refuses a file that names another.

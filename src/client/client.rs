@@ -144,6 +144,12 @@ impl Client {
         self
     }
 
+    /// Authenticates with a secret from `CREATE TOKEN`, instead of a username and password.
+    pub fn token(mut self, token: &str) -> Self {
+        self.target.authorization = Some(format!("Token {token}"));
+        self
+    }
+
     /// Sets the precision of written timestamps. The default is nanoseconds.
     pub fn precision(mut self, precision: Precision) -> Self {
         self.target.precision = precision;

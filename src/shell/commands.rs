@@ -113,6 +113,7 @@ fn auth(session: &mut Session, line: &str) -> Result {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (username, password) = match words.as_slice() {
         [_, username, password] => ((*username).to_owned(), (*password).to_owned()),
+        [_, token] if tidemark_influxql::is_token_secret(token) => (String::new(), (*token).to_owned()),
         _ if !session.is_interactive => return session.fail("auth needs a username and a password"),
         _ => {
             let Some(username) = editor::read_line("username: ")? else { return Ok(()) };
@@ -175,8 +176,8 @@ fn stop_if_strict() -> Result {
 }
 
 /// Returns whether `name` is in the first column of the statement's result, and prints `hint` if it is not.
-/// If the server rejects the statement and a username is set, assumes that the name exists, because the user
-/// may not have the privilege to list names.
+/// If the server rejects the statement and there are credentials, assumes that the name exists, because the
+/// user may not have the privilege to list names.
 fn check_exists(session: &Session, statement: &str, name: &str, hint: &str) -> Result<bool> {
     let request = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
     let response = match session.connection.query_buffered(&request) {
@@ -187,9 +188,9 @@ fn check_exists(session: &Session, statement: &str, name: &str, hint: &str) -> R
         }
     };
     if let Some(error) = response.first_error() {
-        let has_username = !session.connection.target().username.is_empty();
-        session.print_line(&format!("{}: {error}", if has_username { "WARN" } else { "ERR" }))?;
-        return Ok(has_username);
+        let has_credentials = session.connection.target().has_credentials();
+        session.print_line(&format!("{}: {error}", if has_credentials { "WARN" } else { "ERR" }))?;
+        return Ok(has_credentials);
     }
     let found = response.rows().any(|row| row.first().map(value_to_string).as_deref() == Some(name));
     if !found {

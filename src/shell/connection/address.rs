@@ -80,7 +80,15 @@ pub struct Target {
     /// True if the server's TLS certificate is not verified (`-unsafeSsl`).
     pub unsafe_ssl: bool,
     pub username: String,
+    /// A password or a token.
     pub password: String,
+}
+
+impl Target {
+    /// Returns whether requests carry the credentials. Only a token does so without a username.
+    pub(crate) fn has_credentials(&self) -> bool {
+        !self.username.is_empty() || tidemark_influxql::is_token_secret(&self.password)
+    }
 }
 
 #[cfg(test)]

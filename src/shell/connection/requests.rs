@@ -253,7 +253,7 @@ impl Connection {
             url.push_str(&format!("{name}={}", percent_encode(value)));
         }
         let mut request = ureq::http::Request::builder().method(method).uri(url);
-        if !target.username.is_empty() {
+        if target.has_credentials() {
             let credentials = format!("{}:{}", target.username, target.password);
             request =
                 request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(credentials)));

@@ -49,7 +49,7 @@ pub(crate) fn explain_refusal(
         }
         (401 | 403, _) => format!(
             "{url} refused access: {}; give an administrator's name and password with -username and \
-             -password, or in INFLUX_USERNAME and INFLUX_PASSWORD",
+             -password, or in INFLUX_USERNAME and INFLUX_PASSWORD; a token goes in place of the password",
             summary(*status, message)
         ),
         (200 | 404, Some(version)) if target.address.path_prefix.is_empty() => format!(

@@ -33,6 +33,16 @@ fn write_request_includes_all_client_settings() {
 }
 
 #[test]
+fn token_replaces_the_password() {
+    let mock = Mock::new(vec![http_response(204, "", "")]);
+    let client = Client::new(&mock.url).database("d").basic_auth("u", "p").token("tmk_1f");
+    client.write([point()]).unwrap();
+    assert!(!format!("{client:?}").contains("tmk_"), "Debug output must not contain the token");
+    let request = &mock.requests()[0];
+    assert!(request.headers.contains("authorization: token tmk_1f\r\n"), "{}", request.headers);
+}
+
+#[test]
 fn overloaded_server_is_retried_with_the_same_body() {
     let full = http_response(503, "Retry-After: 0\r\n", r#"{"error":"full"}"#);
     let mock = Mock::new(vec![full.clone(), full, http_response(204, "", "")]);
