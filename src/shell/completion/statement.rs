@@ -68,6 +68,7 @@ impl CursorContext<'_> {
                 "SHOW" => return keyword_candidates(&AFTER_SHOW),
                 "CREATE" => return keyword_candidates(&AFTER_CREATE),
                 "DROP" => return keyword_candidates(&AFTER_DROP),
+                "GRANT" | "REVOKE" => return keyword_candidates(&["READ", "WRITE", "APPEND", "ALL"]),
                 "EXPLAIN" => return keyword_candidates(&["ANALYZE", "SELECT"]),
                 "ALTER" => return keyword_candidates(&["RETENTION POLICY", "DATABASE"]),
                 "DELETE" => return keyword_candidates(&["FROM", "WHERE"]),
@@ -118,7 +119,7 @@ impl CursorContext<'_> {
         let words = match (statement.as_str(), rest.len()) {
             ("DROP FIELD", _) if last.is("FIELD") || last.is(",") => return Some(self.fields()),
             ("DROP FIELD", _) if !self.is_in_source() => vec!["FROM"],
-            ("ALTER DATABASE", 1) => vec!["RENAME TO"],
+            ("ALTER DATABASE", 1) => vec!["RENAME TO", "SERIES LIMIT"],
             _ if ["SHARD", "FUTURE", "PAST", "RENAME"].iter().any(|word| last.is(word)) => return None,
             ("ALTER RETENTION", 4) => [&options[..], &["DEFAULT", "RENAME TO"]].concat(),
             ("ALTER RETENTION" | "CREATE RETENTION", 4..) => [&options[..], &["DEFAULT", "INF"]].concat(),

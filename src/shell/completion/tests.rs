@@ -78,6 +78,9 @@ fn select_extensions_complete() {
 fn keywords_match_the_typed_case() {
     check("sel|", &["select"]);
     check("SH|", &["SHOW"]);
+    check("create to|", &["token"]);
+    check("grant ap|", &["append"]);
+    check("alter database d s|", &["series limit"]);
     check("show ta|", &["tag keys", "tag values"]);
     check("select x from cpu wh|", &["where"]);
 }

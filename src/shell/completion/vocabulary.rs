@@ -90,7 +90,7 @@ pub(super) const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
 ];
-pub(super) const AFTER_SHOW: [&str; 23] = [
+pub(super) const AFTER_SHOW: [&str; 29] = [
     "DATABASES",
     "MEASUREMENTS",
     "SERIES",
@@ -114,10 +114,16 @@ pub(super) const AFTER_SHOW: [&str; 23] = [
     "REJECTS",
     "LOSS",
     "PROBLEMS",
+    "TOKENS",
+    "SERIES LIMITS",
+    "DATABASE USAGE",
+    "MEASUREMENT USAGE",
+    "USER USAGE",
+    "FULL QUERIES",
 ];
-pub(super) const AFTER_CREATE: [&str; 5] =
-    ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION"];
-pub(super) const AFTER_DROP: [&str; 9] = [
+pub(super) const AFTER_CREATE: [&str; 6] =
+    ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION", "TOKEN"];
+pub(super) const AFTER_DROP: [&str; 10] = [
     "DATABASE",
     "MEASUREMENT",
     "FIELD",
@@ -127,6 +133,7 @@ pub(super) const AFTER_DROP: [&str; 9] = [
     "USER",
     "SHARD",
     "SUBSCRIPTION",
+    "TOKEN",
 ];
 /// Keywords that can follow the measurement in a `FROM` clause.
 pub(super) const AFTER_SOURCE: [&str; 9] =

@@ -119,6 +119,7 @@ impl Destination {
             Statement::CreateRetentionPolicy(create) => create.database = self.database(&create.database)?,
             Statement::AlterRetentionPolicy(alter) => alter.database = self.database(&alter.database)?,
             Statement::DropDatabase { name: database }
+            | Statement::SetSeriesLimit { database, .. }
             | Statement::RenameRetentionPolicy { database, .. }
             | Statement::DropRetentionPolicy { database, .. } => *database = self.database(database)?,
             // A continuous query, a subscription or a user would reach beyond the new database.
@@ -156,6 +157,9 @@ mod tests {
                 destination.statements(line).map_or_else(|error| error.to_string(), |all| all.join("; "));
             assert!(actual.starts_with(expected), "{line}: {actual}");
         };
+        let limit = "ALTER DATABASE a SERIES LIMIT 5";
+        check("", "b", limit, "ALTER DATABASE b SERIES LIMIT 5");
+        check("b", "", limit, "names the database");
         let query =
             "CREATE CONTINUOUS QUERY q ON a BEGIN SELECT max(v) INTO b..m FROM m GROUP BY time(1h) END";
         check("", "", "create database a; drop database b", "create database a; drop database b");
