@@ -104,7 +104,11 @@ impl ServerCertVerifier for Trust {
         let parsed = ParsedCertificate::try_from(certificate)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)
         {
-            Err(error) if lacks_only_an_issuer(&error) && self.certificates.contains(certificate) => {}
+            Err(error) if lacks_only_an_issuer(&error) => {
+                if !self.certificates.contains(certificate) {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
+            }
             result => result?,
         }
         verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
@@ -159,7 +163,7 @@ mod tests {
             assert!(format!("{result:?}").contains(expected), "{result:?}");
         };
         check(SELF_SIGNED, "127.0.0.1", 2050, "Ok(");
-        check(OTHER, "127.0.0.1", 2050, "InvalidCertificate");
+        check(OTHER, "127.0.0.1", 2050, "UnknownIssuer");
         check(SELF_SIGNED, "other.test", 2050, "NotValidForName");
         check(SELF_SIGNED, "127.0.0.1", 2000, "NotValidYet");
         check(SELF_SIGNED, "127.0.0.1", 2200, "Expired");

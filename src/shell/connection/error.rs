@@ -77,6 +77,10 @@ impl From<RequestError> for Error {
 /// Converts the failure of a socket or of its TLS session.
 pub(super) fn connection_failure(error: &std::io::Error) -> RequestError {
     let kind = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+            let message = "the server's certificate is self-signed or from an unknown authority";
+            return RequestError::Unreachable(Error::new(ErrorKind::BadCertificate, message));
+        }
         Some(rustls::Error::InvalidCertificate(_)) => ErrorKind::BadCertificate,
         Some(rustls::Error::InvalidMessage(_)) => ErrorKind::TlsUnsupported,
         _ => ErrorKind::of_io_error(error),

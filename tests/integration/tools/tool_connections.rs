@@ -33,6 +33,7 @@ fn wrong_address_or_login_fails_without_retries() {
         (format!("https://{plain}"), "the server does not use TLS"),
         (tls.clone(), "requires TLS"),
         (format!("https://{tls}"), "SSL_CERT_FILE"),
+        (format!("https://{tls}"), "is self-signed or from an unknown authority"),
         (plain.clone(), "refused access: authorization failed"),
     ] {
         let output =
