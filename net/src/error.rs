@@ -40,6 +40,9 @@ impl fmt::Display for Error {
             Self::StalledReader(cause) => write!(f, "the client stopped reading: {cause}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::ExceedsMemory { limit } => write!(f, "the request needs more than {limit} bytes of memory"),
+            Self::PoolFull { requested, limit } if requested <= limit => {
+                write!(f, "request buffer pool is full: other requests are using its {limit} bytes")
+            }
             Self::PoolFull { requested, limit } => {
                 // The client library parses this message in `src/client/error_kind.rs`.
                 write!(f, "request buffer pool is full: need {requested} bytes, limit {limit} bytes")

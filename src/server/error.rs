@@ -100,9 +100,7 @@ impl From<NetError> for ApiError {
         match error {
             NetError::TooLarge { .. } => Self::body_too_large(),
             NetError::ExceedsMemory { limit } => Self::exceeds_memory(limit),
-            NetError::PoolFull { .. } => Self::overload(format!(
-                "{error}; other requests hold the rest; retry, or raise [engine] memory"
-            )),
+            NetError::PoolFull { .. } => Self::overload(format!("{error}; retry, or raise [engine] memory")),
             NetError::Gzip(text) => Self::bad_request(text),
             NetError::Io(_)
             | NetError::Protocol(_)
@@ -153,8 +151,7 @@ mod tests {
         }
         let full = ApiError::from(NetError::PoolFull { requested: 1, limit: 2 });
         assert!(
-            full.text
-                .ends_with("limit 2 bytes; other requests hold the rest; retry, or raise [engine] memory"),
+            full.text.ends_with("other requests are using its 2 bytes; retry, or raise [engine] memory"),
             "{full}"
         );
         assert_eq!(ApiError::from(NetError::Gzip("unexpected EOF")).text, "unexpected EOF");
