@@ -24,6 +24,8 @@ const ADOPTED: &str = "tidemarkd uses this directory.\n";
 
 /// The root of a new file system has this entry and still counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
+/// So does a directory in which the Finder of macOS has left this file.
+pub(crate) const FINDER_FILE: &str = ".DS_Store";
 
 /// The entries that a tool creates in one kind of directory.
 pub(crate) struct Layout {
@@ -131,7 +133,7 @@ impl OwnedDirectory {
                 listing.directories.push(name);
             } else if !kind.is_dir() && is_file {
                 listing.files.push(name);
-            } else if name != self.marker && entry.file_name() != LOST_AND_FOUND {
+            } else if name != self.marker && name != FINDER_FILE && entry.file_name() != LOST_AND_FOUND {
                 listing.foreign.push(name);
             }
         }

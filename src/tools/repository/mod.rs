@@ -35,6 +35,7 @@ use tidemark_meta::directory_kind::BACKUP_MARKER;
 use self::files::{FILES_DIR, move_object, read_object};
 use self::problem::Problem;
 use self::snapshot::Snapshot;
+use crate::common::owned_dir::FINDER_FILE;
 use crate::storage::{self, Access, LOCKS_DIR, Lock, Object, Storage};
 use crate::{Error, Result};
 
@@ -284,7 +285,8 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
         legacy::read_metadata(storage, legacy::METADATA_KEY).err().map(|problem| problem.to_string())
     } else {
         // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
-        let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
+        let leftovers =
+            ["lost+found", FINDER_FILE, LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
         names.retain(|name| !leftovers.contains(&name.as_str()));
         let data = storage.list(legacy::DATA_DIR)?.into_iter().map(|object| object.key);
         let foreign = names.into_iter().chain(data.filter(|key| !legacy::is_shard_key(key))).min();

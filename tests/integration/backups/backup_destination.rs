@@ -44,3 +44,16 @@ fn second_database_is_refused() {
     assert!(code != Some(0) && text.contains("-database"), "{text}");
     assert!(!repository.path.exists());
 }
+
+#[test]
+fn finder_file_does_not_prevent_a_backup() {
+    let node = node_with(&["m v=1 1"]);
+    for flags in ["", "-portable"] {
+        let repository = Repository::new();
+        let file = repository.path.join(".DS_Store");
+        std::fs::create_dir(&repository.path).unwrap();
+        std::fs::write(&file, "x").unwrap();
+        repository.backup(&node, flags).succeeds();
+        assert!(file.exists());
+    }
+}
