@@ -62,6 +62,14 @@ pub enum Feature {
     ReadBatches,
     /// The RPC with which a replica that lacks memory has a coordinator disconnect its stalled clients.
     ShortageReports,
+    /// `CREATE TOKEN`.
+    Tokens,
+    /// `GRANT APPEND`.
+    AppendGrants,
+    /// `ALTER DATABASE … SERIES LIMIT`.
+    SeriesLimits,
+    /// The RPC that returns a node's counters by user.
+    UserUsage,
 }
 
 impl Feature {
@@ -95,7 +103,11 @@ impl Feature {
             | Self::MeterFunctions
             | Self::ExtendedFiles
             | Self::ReadBatches
-            | Self::ShortageReports => 6,
+            | Self::ShortageReports
+            | Self::Tokens
+            | Self::AppendGrants
+            | Self::SeriesLimits
+            | Self::UserUsage => 6,
         }
     }
 }

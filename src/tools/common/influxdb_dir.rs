@@ -11,6 +11,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
+use super::metadata::describe_tokens;
 use super::tsm1_files;
 use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, policies};
@@ -75,10 +76,26 @@ fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDef
     )
 }
 
+/// Describes the metadata that InfluxDB has no equivalent for. `APPEND` becomes no privilege, because `WRITE`
+/// would allow deletes.
+pub(crate) fn left_out_metadata(meta: &ClusterMeta) -> Vec<String> {
+    let mut objects = Vec::new();
+    for user in meta.users.iter() {
+        objects.extend((!user.tokens.is_empty()).then(|| describe_tokens(&user.name, user.tokens.len())));
+        let grants = user.privileges.iter().filter(|grant| grant.is_append);
+        objects.extend(
+            grants.map(|it| format!("the APPEND privilege of user {} on {}", user.name, it.database)),
+        );
+    }
+    let limited = meta.databases.iter().filter(|database| database.series_limit.max != 0);
+    objects.extend(limited.map(|database| format!("the series limit of {}", database.name)));
+    objects.into_iter().map(|object| object + ", which InfluxDB's format cannot hold").collect()
+}
+
 /// Converts the metadata to InfluxDB's format. Prints the users whose passwords influxd cannot verify.
 pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMeta> {
     let (mut users, mut locked_users) = (Vec::new(), Vec::new());
-    for user in &meta.users {
+    for user in meta.users.iter() {
         let mut hash = user.hash.clone();
         if !hash.starts_with("$2") {
             locked_users.push(user.name.as_str());
@@ -86,9 +103,9 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMet
             let password: [u8; 32] = std::array::from_fn(|at| RandomState::new().hash_one(at) as u8 | 1);
             hash = bcrypt::hash(password, BCRYPT_COST).map_err(Error::other)?;
         }
-        let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
-            database: database.clone(),
-            privilege: match privilege {
+        let privileges = user.privileges.iter().map(|grant| influxdb::Privilege {
+            database: grant.database.clone(),
+            privilege: match grant.privilege {
                 Privilege::None => 0,
                 Privilege::Read => 1,
                 Privilege::Write => 2,

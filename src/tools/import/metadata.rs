@@ -2,7 +2,7 @@
 
 use tidemark_engine::data::DatabaseId;
 use tidemark_meta::{
-    ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
+    ContinuousQueryRun, Grant, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
 };
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
@@ -30,6 +30,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         default_policy: database.default_policy.clone(),
         policies: database.policies.iter().map(to_policy).collect(),
         continuous_queries: database.continuous_queries.iter().map(to_query).collect(),
+        series_limit: 0,
     });
     let users = metadata.users.iter().map(to_user).collect();
     Schema { databases: databases.collect(), users, ..Schema::default() }
@@ -63,11 +64,17 @@ fn to_user(user: &influxdb::User) -> UserInfo {
             3 => Privilege::All,
             _ => Privilege::None,
         };
-        (granted.database.clone(), privilege)
+        Grant::new(&granted.database, privilege)
     });
     // InfluxDB writes only bcrypt hashes. Any other is replaced with one that is rejected.
     let hash = if user.hash.starts_with("$2") { user.hash.clone() } else { "unknown".to_owned() };
-    UserInfo { name: user.name.clone(), hash, admin: user.admin, privileges: privileges.collect() }
+    UserInfo {
+        name: user.name.clone(),
+        hash,
+        admin: user.admin,
+        privileges: privileges.collect(),
+        tokens: Vec::new(),
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let meta = combine::objects(snapshots);
     Schema {
         databases: meta.databases.iter().map(|info| convert_database(info, snapshots)).collect(),
-        users: meta.users.clone(),
+        users: meta.users.iter().map(|user| user.as_ref().clone()).collect(),
         is_selection: snapshots.iter().all(|it| it.scope.database.is_some() || it.scope.policy.is_some()),
         ..Schema::default()
     }
@@ -23,6 +23,7 @@ fn convert_database(info: &DatabaseInfo, snapshots: &[Snapshot]) -> Database {
         default_policy: info.default_retention_policy.clone(),
         policies: info.retention_policies.iter().map(|it| convert_policy(it)).collect(),
         continuous_queries: Vec::new(),
+        series_limit: info.series_limit.max,
     };
     for query in &info.continuous_queries {
         let mut query = ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: None };
