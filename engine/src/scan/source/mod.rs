@@ -450,11 +450,11 @@ impl Block {
         }
     }
 
-    /// Returns the size of the block on disk, or 0 for a cache block.
+    /// Returns the size of the block on disk, also if it is inline, or 0 for a cache block.
     pub(crate) fn file_bytes(&self) -> u64 {
         match &self.data {
             BlockData::Cached(_) | BlockData::CachedLazy { .. } | BlockData::Merged => 0,
-            BlockData::File { entries, at, .. } => entries[*at as usize].data_length,
+            BlockData::File { entries, at, .. } => entries[*at as usize].stored_bytes(),
         }
     }
 }

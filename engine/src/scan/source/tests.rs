@@ -118,6 +118,26 @@ proptest! {
     }
 }
 
+#[test]
+fn cost_includes_the_size_of_inline_blocks() {
+    let cost = block_on(async {
+        let disk = SimDisk::new(1);
+        disk.create_dir_all("data").await.expect("failed to create the data directory");
+        // A block of one row is stored in its index page.
+        let file = write_file(&disk, 1, &build_keys(&[(0, 1), (0, 2)])).await;
+        let sources = Sources::open(&[ShardSources::from_files(vec![file])], b"m", TimeRange::ALL).await;
+        let sources = sources.expect("failed to open the sources");
+        let mut stream = sources.series(None, AccessPattern::All).await.expect("failed to open the stream");
+        let mut cost = ScanCost::default();
+        while let Some(series) = stream.next(&sources).await.expect("failed to read the next series") {
+            sources.add_cost(&series, TimeRange::ALL, &mut cost).await.expect("failed to add the cost");
+        }
+        cost
+    });
+    assert_eq!((cost.series, cost.blocks), (2, 2));
+    assert!(cost.block_bytes >= cost.blocks, "{cost:?}");
+}
+
 /// Returns the timestamps that a cursor reads without a merge from a series that has rows at 10, 20 and 30 in
 /// three files, and `cached` in a cache. Another series makes the cache's time range cover all files.
 async fn chained_times(cached: &[i64], hint: LimitHint) -> Result<Vec<i64>> {
