@@ -61,7 +61,8 @@ async function review(run: QueryRun) {
     throw new Error('the rows have changed; run the query again')
   const title = `Delete ${points(deletes.length)} from ${db}?`
   const note = 'All fields of these points are deleted, including those that are not shown.'
-  if (!(await askConfirmation(title, deletes.map(({ line }) => line).join('\n'), { note }))) return null
+  const statements = deletes.map(({ line }) => line).join('\n')
+  if (!(await askConfirmation(title, statements, { note, isDestructive: true }))) return null
   // A value may have been corrected, or a tag key added, since the review or on another replica.
   if (isReplicated) {
     showToast('Waiting for the replicas, to check the rows again')

@@ -17,6 +17,8 @@ type Confirmation = {
   details?: ComponentChildren
   /** The label of the button that confirms. */
   action?: string
+  /** Whether the change deletes, revokes or kills something, which makes that button red. */
+  isDestructive?: boolean
   resolve(isConfirmed: boolean): void
 }
 
@@ -26,7 +28,7 @@ const pending = signal<Confirmation | null>(null)
 export const askConfirmation = (
   title: string,
   statement: string,
-  more?: Pick<Confirmation, 'name' | 'note' | 'details' | 'action'>,
+  more?: Omit<Confirmation, 'title' | 'statement' | 'resolve'>,
 ) => new Promise<boolean>(resolve => (pending.value = { title, statement, ...more, resolve }))
 
 /** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
@@ -36,7 +38,8 @@ export async function confirmAndRun(
   options: { db?: string; name?: string; onSuccess?(): unknown } = {},
 ): Promise<boolean> {
   const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
-  if (!(await askConfirmation(title, masked, { name: options.name }))) return false
+  const isDestructive = /^(DROP|REVOKE) /.test(statement)
+  if (!(await askConfirmation(title, masked, { name: options.name, isDestructive }))) return false
   try {
     await query(statement, { db: options.db, skipsQueue: true })
     showToast('Statement executed')
@@ -90,7 +93,7 @@ export function ConfirmDialog() {
           <button type="button" class="ghost" onClick={() => close(false)}>
             Cancel
           </button>
-          <button class="main" disabled={!isReady}>
+          <button class={confirmation.isDestructive ? 'main destructive' : 'main'} disabled={!isReady}>
             {confirmation.action ?? 'Confirm'}
           </button>
         </div>

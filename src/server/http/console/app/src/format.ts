@@ -26,6 +26,10 @@ export function formatNumber(value: unknown): string {
 
 export const formatCount = (value: number) => value.toLocaleString('en')
 
+/** Formats a count with a noun whose plural ends in "s". */
+export const countOf = (count: number, noun: string) =>
+  `${formatCount(count)} ${noun}${count === 1 ? '' : 's'}`
+
 export function formatBytes(value = 0): string {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
   let at = 0

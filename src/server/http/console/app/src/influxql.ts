@@ -4,6 +4,7 @@ import { StreamLanguage } from '@codemirror/language'
 import { tags } from '@lezer/highlight'
 import type { EditorView } from '@codemirror/view'
 import { queryColumn, quoteIdent, quoteString } from './api'
+import { countOf } from './format'
 import type { Schema } from './schema'
 
 const KEYWORDS = (
@@ -155,7 +156,7 @@ export async function complete(
     const options = Object.entries(schema.measurements).map(([name, { fields, tags }]) => ({
       label: quoteIfNeeded(name),
       type: 'class',
-      detail: `${Object.keys(fields).length} fields, ${tags.length} tags`,
+      detail: `${countOf(Object.keys(fields).length, 'field')}, ${countOf(tags.length, 'tag')}`,
     }))
     return { from: word.from, options }
   }

@@ -278,6 +278,7 @@ test(
     await confirm()
     await page.getByRole('button', { name: 'Drop database new one', exact: true }).click()
     assert.ok(await dialog().getByRole('button', { name: 'Confirm' }).isDisabled())
+    await dialog().locator('button.destructive').waitFor()
     await dialog().getByRole('textbox').fill('new one')
     await confirm()
     await page.getByLabel('New user name').fill('eva')

@@ -32,6 +32,13 @@ test('changing the database resets the retention policy', () => {
   assert.equal(address.link({ db: 'b' }), '#explore?db=b')
 })
 
+test('only a count of one has the singular', () => {
+  assert.deepEqual(
+    [0, 1, 1000].map(count => format.countOf(count, 'row')),
+    ['0 rows', '1 row', '1,000 rows'],
+  )
+})
+
 test('the interval is the smallest that fits the chart', () => {
   assert.equal(timeRange.stepFor(3_600_000, 400), 10)
   assert.equal(timeRange.stepFor(6 * 3_600_000, 300), 120)

@@ -15,6 +15,7 @@ import {
 import { DatabasePicker, TimeRangePicker, selectedDatabase, refreshMs } from '../controls'
 import { askConfirmation } from '../dialog'
 import { Editor } from '../editor'
+import { countOf } from '../format'
 import { queryHistory, addToHistory } from '../history'
 import { Menu } from '../menu'
 import { OtherPolicies } from '../policy-choice'
@@ -167,7 +168,7 @@ export function Explore() {
     const title =
       'Run destructive statement?' +
       (DELETES_POINTS.test(q) ? ` It deletes points from every retention policy of ${db}.` : '')
-    if (parsed.effect === 'destructive' && !(await askConfirmation(title, q))) return
+    if (parsed.effect === 'destructive' && !(await askConfirmation(title, q, { isDestructive: true }))) return
     const hasSecret = parsed.hasSecret || hasSecretInComment(q)
     if (q.trim() && !hasSecret) addToHistory({ q, db, rp })
     historyIndex.current = -1
@@ -354,7 +355,7 @@ export function Explore() {
         )}
         {loadedRows !== null && loadedRows > 0 && (
           <p class="dim" role="status">
-            {loadedRows.toLocaleString('en')} rows loaded
+            {countOf(loadedRows, 'row')} loaded
           </p>
         )}
         {lastRun && (

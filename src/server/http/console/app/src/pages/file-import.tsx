@@ -3,7 +3,7 @@ import { signal } from '@preact/signals'
 import { useState } from 'preact/hooks'
 import { navigate } from '../address'
 import { askConfirmation } from '../dialog'
-import { formatBytes, formatCount, formatTimestamp } from '../format'
+import { countOf, formatBytes, formatCount, formatTimestamp } from '../format'
 import { type Plan, planImport } from '../import/plan'
 import { Import } from '../import/run'
 import { FileError } from '../import/source'
@@ -29,7 +29,6 @@ const precision = signal('ns')
 
 const isRunning = () => status.value?.phase === 'checking' || status.value?.phase === 'writing'
 const update = (change: Partial<Status>) => void (status.value = { ...status.value!, ...change })
-const countOf = (count: number, noun: string) => `${formatCount(count)} ${noun}${count === 1 ? '' : 's'}`
 
 async function importFile(file: File, selected: Target, isOnboarding?: boolean) {
   if (isRunning()) return showToast('Another import is running')

@@ -228,7 +228,7 @@ function Nodes({
 const POOLS: [string, string, string][] = [
   ['Write', 'write_pool', 'WAL and cache. When full, writes wait, then get 503.'],
   ['Index', 'index_pool', 'Grows with series cardinality'],
-  ['Queries', 'query_pool', 'A single query can use up to half'],
+  ['Queries', 'query_pool', 'A single query can use up to 7/8'],
   ['Block cache', 'block_cache', 'Blocks read from TSM files. Normally full.'],
   ['Compactions', 'compaction_pool', 'Buffers for running compactions'],
   ['Request buffers', 'body_pool', 'Incoming request bodies'],
@@ -312,9 +312,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
               <meter
                 min={0}
                 max={100}
-                low={70}
-                high={90}
-                optimum={pool === 'block_cache' ? 100 : 0}
+                {...(pool === 'block_cache' ? {} : { low: 70, high: 90, optimum: 0 })}
                 value={limit ? (used / limit) * 100 : 0}
                 aria-label={name}
               />

@@ -103,7 +103,7 @@ function RunningQueries() {
   const latestSeen = Math.max(0, ...visible.map(entry => entry.lastSeen))
   async function killQuery({ id, host, text: statement }: Query) {
     const kill = `KILL QUERY ${id}` + (session.value!.nodes > 1 ? ` ON ${JSON.stringify(host)}` : '')
-    if (!(await askConfirmation('Kill query?', `${kill}\n\n-- ${statement}`))) return
+    if (!(await askConfirmation('Kill query?', `${kill}\n\n-- ${statement}`, { isDestructive: true }))) return
     await query(kill, { skipsQueue: true }).then(
       () => showToast(`Query ${id} killed`),
       error => showToast(error.message),

@@ -14,6 +14,7 @@ import {
   formatTimestamp,
   knownZone,
   toEpochMs,
+  countOf,
 } from '../format'
 import { type ChartData, toChartData } from '../lines'
 import { OtherPolicies } from '../policy-choice'
@@ -83,7 +84,7 @@ export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
     (zoom ?? axisRange(parsed, [chartData.x[0] * 1000, chartData.x.at(-1)! * 1000], usesPicker, run.at))
   const stats = [
     `${formatCount(result.series.length)} series`,
-    `${formatCount(result.rows)} rows`,
+    countOf(result.rows, 'row'),
     formatDuration(result.ms),
     formatBytes(result.bytes),
     usesStep && `${formatDuration(step * 1000)} interval`,
