@@ -2,22 +2,12 @@
 // first.
 import { useEffect, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
-import { quoteIdent, query, records, responseError, send, quoteString } from '../api'
+import { DropButton, Form, type Row, queryRows, useRows } from '../admin'
+import { quoteIdent, responseError, send, quoteString } from '../api'
 import { confirmAndRun } from '../dialog'
 import { formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearSchemaCache } from '../schema'
 import { loadSession, databases, canModify, session, showToast } from '../session'
-
-type Row = Record<string, any>
-const queryRows = (q: string) => query(q, { skipsQueue: true }).then(records, () => [] as Row[])
-
-/** Loads rows and returns them with a function that reloads them. */
-function useRows(fetchRows: () => Promise<Row[]>, dependencies: unknown[] = []): [Row[], () => void] {
-  const [rows, setRows] = useState<Row[]>([])
-  const load = () => void fetchRows().then(setRows)
-  useEffect(load, dependencies)
-  return [rows, load]
-}
 
 /** The highest replication factor that the server gives a new database's default policy. */
 const DEFAULT_REPLICAS_MAX = 3
@@ -50,43 +40,6 @@ export function Manage() {
     </div>
   )
 }
-
-/** A form for building a statement. It is hidden in read-only mode. */
-function Form({
-  label,
-  children,
-  onSubmit,
-}: {
-  label: string
-  children: preact.ComponentChildren
-  onSubmit(fields: Record<string, string>): Promise<boolean>
-}) {
-  if (!canModify.value) return null
-  return (
-    <form
-      class="bar new"
-      onSubmit={async event => {
-        event.preventDefault()
-        const form = event.currentTarget
-        if (await onSubmit(Object.fromEntries(new FormData(form)) as Record<string, string>)) form.reset()
-      }}
-    >
-      {children}
-      <button class="ghost">{label}</button>
-    </form>
-  )
-}
-
-const DropButton = ({ kind, target, onClick }: { kind: string; target: string; onClick(): void }) => (
-  <button
-    class="ghost bad"
-    aria-label={`Drop ${kind} ${target}`}
-    disabled={!canModify.value}
-    onClick={onClick}
-  >
-    Drop {kind}
-  </button>
-)
 
 const formatRetention = (duration: string) =>
   duration === '0s' ? 'infinite' : formatDuration(durationMs(duration))
