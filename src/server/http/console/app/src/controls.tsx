@@ -4,7 +4,7 @@ import { navigate, route } from './address'
 import { isUtc, formatTimestamp } from './format'
 import { Menu } from './menu'
 import { PolicyPicker } from './policy-choice'
-import { databases, loadDatabases, hasPrivilege } from './session'
+import { type Privilege, databases, loadDatabases, hasPrivilege } from './session'
 import { resolveTime, parseRange } from './time-range'
 
 const QUICK_RANGES: [string, string][] = [
@@ -18,7 +18,7 @@ const QUICK_RANGES: [string, string][] = [
 ]
 
 /** Returns the database in the URL, or else the first one on which the user has the privilege. */
-export const selectedDatabase = (privilege: 'READ' | 'WRITE' = 'READ') =>
+export const selectedDatabase = (privilege: Privilege = 'READ') =>
   route.value.db || (databases.value?.find(db => hasPrivilege(privilege, db)) ?? databases.value?.[0] ?? '')
 
 export function DatabasePicker() {

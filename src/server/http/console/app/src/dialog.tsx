@@ -2,7 +2,7 @@
 import { signal } from '@preact/signals'
 import type { ComponentChildren } from 'preact'
 import { useEffect, useRef, useState } from 'preact/hooks'
-import { query } from './api'
+import { type QueryResult, query } from './api'
 import { loadDatabases, showToast } from './session'
 
 type Confirmation = {
@@ -35,16 +35,17 @@ export const askConfirmation = (
 export async function confirmAndRun(
   title: string,
   statement: string,
-  options: { db?: string; name?: string; onSuccess?(): unknown } = {},
+  options: { db?: string; name?: string; note?: string; onSuccess?(result: QueryResult): unknown } = {},
 ): Promise<boolean> {
   const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
   const isDestructive = /^(DROP|REVOKE) /.test(statement)
-  if (!(await askConfirmation(title, masked, { name: options.name, isDestructive }))) return false
+  const { name, note } = options
+  if (!(await askConfirmation(title, masked, { name, note, isDestructive }))) return false
   try {
-    await query(statement, { db: options.db, skipsQueue: true })
+    const result = await query(statement, { db: options.db, skipsQueue: true })
     showToast('Statement executed')
     await loadDatabases()
-    options.onSuccess?.()
+    options.onSuccess?.(result)
     return true
   } catch (error) {
     showToast((error as Error).message)

@@ -3,7 +3,7 @@ import { useState } from 'preact/hooks'
 import { basicAuth, quoteIdent, authHeader, query, fetchJson, quoteString } from './api'
 import { type Session, loadSession } from './session'
 
-/** Logs in. Returns an error message, or an empty string on success. */
+/** Logs in with a password or a token. Returns an error message, or an empty string on success. */
 async function logIn(user: string, password: string): Promise<string> {
   authHeader.value = basicAuth(user, password)
   try {
@@ -11,7 +11,7 @@ async function logIn(user: string, password: string): Promise<string> {
   } catch (error) {
     authHeader.value = null
     return (error as { status?: number }).status === 401
-      ? 'Invalid username or password.'
+      ? `Invalid ${user ? 'username or password' : 'or expired token'}.`
       : (error as Error).message
   }
   sessionStorage.setItem('tidemark-login', authHeader.value)
@@ -44,10 +44,16 @@ export function Login({ isFirstUser }: { isFirstUser: boolean }) {
       {isFirstUser && <p>Authentication is enabled, but no users exist. Create the first admin user.</p>}
       <label class="field">
         Username
-        <input name="user" autocomplete="username" autofocus required />
+        <input
+          name="user"
+          autocomplete="username"
+          placeholder={isFirstUser ? undefined : 'not needed with a token'}
+          autofocus
+          required={isFirstUser}
+        />
       </label>
       <label class="field">
-        Password
+        {isFirstUser ? 'Password' : 'Password or token'}
         <input
           name="password"
           type="password"

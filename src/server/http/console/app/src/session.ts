@@ -27,9 +27,17 @@ export const databases = signal<string[] | null>(null)
 export const toast = signal('')
 export const canModify = computed(() => Boolean(session.value && !session.value.readOnly))
 
+/** The grants that include each privilege. */
+const GRANTS = {
+  READ: ['READ', 'ALL PRIVILEGES'],
+  WRITE: ['WRITE', 'ALL PRIVILEGES'],
+  APPEND: ['APPEND', 'WRITE', 'ALL PRIVILEGES'],
+}
+export type Privilege = keyof typeof GRANTS
+
 /** Returns whether the user has a privilege on a database. */
-export const hasPrivilege = (privilege: 'READ' | 'WRITE', db: string) =>
-  Boolean(session.value?.admin) || [privilege, 'ALL PRIVILEGES'].includes(session.value?.databases[db] ?? '')
+export const hasPrivilege = (privilege: Privilege, db: string) =>
+  Boolean(session.value?.admin) || GRANTS[privilege].includes(session.value?.databases[db] ?? '')
 
 let toastTimer = 0
 export function showToast(text: string) {

@@ -1,5 +1,5 @@
-// The Manage page: databases, continuous queries, subscriptions and users. Every change shows its statement
-// first.
+// The Manage page: databases, continuous queries, subscriptions, users and tokens. Every change shows its
+// statement first.
 import { useEffect, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
 import { DropButton, Form, type Row, queryRows, useRows } from '../admin'
@@ -8,6 +8,7 @@ import { confirmAndRun } from '../dialog'
 import { formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearSchemaCache } from '../schema'
 import { loadSession, databases, canModify, session, showToast } from '../session'
+import { Tokens } from './tokens'
 
 /** The highest replication factor that the server gives a new database's default policy. */
 const DEFAULT_REPLICAS_MAX = 3
@@ -21,6 +22,7 @@ export function Manage() {
       : []
     return rows.map(row => ({ ...row, database: names[row.statement] }))
   }, [names.join('\n')])
+  const [users, loadUsers] = useRows(usersWithPrivileges)
   useEffect(() => {
     // Nodes may have joined since the page was loaded, which changes the default replication factor.
     loadSession()
@@ -36,7 +38,8 @@ export function Manage() {
       <Databases policies={policies} load={loadPolicies} />
       <ContinuousQueries />
       <Subscriptions policies={policies} />
-      <Users />
+      <Users users={users} load={loadUsers} />
+      {users.length > 0 && <Tokens users={users} />}
     </div>
   )
 }
@@ -400,37 +403,21 @@ function Subscriptions({ policies }: { policies: Row[] }) {
   )
 }
 
-/** Maps each privilege in SHOW GRANTS to whether it allows reading and writing. */
-const PRIVILEGES: Record<string, [boolean, boolean]> = {
-  'READ': [true, false],
-  'WRITE': [false, true],
-  'ALL PRIVILEGES': [true, true],
-  'ALL': [true, true],
+async function usersWithPrivileges(): Promise<Row[]> {
+  const rows = await queryRows('SHOW USERS')
+  return Promise.all(
+    rows.map(async row => {
+      const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
+      return {
+        ...row,
+        privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])),
+      }
+    }),
+  )
 }
 
-function Users() {
-  const [users, load] = useRows(async () => {
-    const rows = await queryRows('SHOW USERS')
-    return Promise.all(
-      rows.map(async row => {
-        const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
-        return {
-          ...row,
-          privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])),
-        }
-      }),
-    )
-  })
+function Users({ users, load }: { users: Row[]; load(): void }) {
   const names = databases.value ?? []
-  async function setPrivilege(user: string, database: string, [reads, writes]: [boolean, boolean]) {
-    const privilege = reads && writes ? 'ALL' : reads ? 'READ' : 'WRITE'
-    const statement =
-      reads || writes
-        ? `GRANT ${privilege} ON ${quoteIdent(database)} TO ${quoteIdent(user)}`
-        : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
-    await confirmAndRun('Change privileges?', statement)
-    load()
-  }
   return (
     <section>
       <h2>
@@ -476,40 +463,13 @@ function Users() {
                       }}
                     />
                   </td>
-                  {names.map(name => {
-                    const [reads, writes] = PRIVILEGES[privileges[name]] ?? [false, false]
-                    if (admin) return <td class="dim">all</td>
-                    return (
-                      <td class="privileges">
-                        <label class="tick">
-                          <input
-                            type="checkbox"
-                            checked={reads}
-                            disabled={!canModify.value}
-                            aria-label={`${user} can read ${name}`}
-                            onClick={event => {
-                              event.preventDefault()
-                              setPrivilege(user, name, [!reads, writes])
-                            }}
-                          />
-                          read
-                        </label>
-                        <label class="tick">
-                          <input
-                            type="checkbox"
-                            checked={writes}
-                            disabled={!canModify.value}
-                            aria-label={`${user} can write to ${name}`}
-                            onClick={event => {
-                              event.preventDefault()
-                              setPrivilege(user, name, [reads, !writes])
-                            }}
-                          />
-                          write
-                        </label>
-                      </td>
-                    )
-                  })}
+                  {names.map(name =>
+                    admin ? (
+                      <td class="dim">all</td>
+                    ) : (
+                      <Grant user={user} database={name} privilege={privileges[name]} onChange={load} />
+                    ),
+                  )}
                   <td class="actions">
                     <DropButton
                       kind="user"
@@ -577,5 +537,48 @@ function Users() {
         </Form>
       )}
     </section>
+  )
+}
+
+/** Shows a user's one grant on a database. `privilege` is its name in SHOW GRANTS. */
+function Grant(props: { user: string; database: string; privilege?: string; onChange(): void }) {
+  const { user, database, privilege } = props
+  const reads = privilege === 'READ' || privilege === 'ALL PRIVILEGES'
+  const writes = privilege === 'WRITE' || privilege === 'ALL PRIVILEGES'
+  const appends = privilege === 'APPEND'
+  async function change(next: string) {
+    const statement = next
+      ? `GRANT ${next} ON ${quoteIdent(database)} TO ${quoteIdent(user)}`
+      : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
+    const replaces = appends ? Boolean(next) : next === 'APPEND' && (reads || writes)
+    const note = replaces ? `This replaces ${privilege}: APPEND cannot be combined with others.` : undefined
+    await confirmAndRun('Change privileges?', statement, { note })
+    props.onChange()
+  }
+  const combined = (reads: boolean, writes: boolean) =>
+    reads && writes ? 'ALL' : reads ? 'READ' : writes ? 'WRITE' : ''
+  const choices: [string, string, boolean, string][] = [
+    ['read', 'read', reads, combined(!reads, writes)],
+    ['write', 'write to', writes, combined(reads, !writes)],
+    ['append', 'only append to', appends, appends ? '' : 'APPEND'],
+  ]
+  return (
+    <td class="privileges">
+      {choices.map(([label, verb, isChecked, next]) => (
+        <label class="tick">
+          <input
+            type="checkbox"
+            checked={isChecked}
+            disabled={!canModify.value}
+            aria-label={`${user} can ${verb} ${database}`}
+            onClick={event => {
+              event.preventDefault()
+              change(next)
+            }}
+          />
+          {label}
+        </label>
+      ))}
+    </td>
   )
 }

@@ -56,7 +56,7 @@ async function ensureDatabase(db: string): Promise<boolean> {
 }
 
 export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
-  const [db, setDb] = useState(isOnboarding ? route.value.db || 'demo' : selectedDatabase('WRITE'))
+  const [db, setDb] = useState(isOnboarding ? route.value.db || 'demo' : selectedDatabase('APPEND'))
   const [policy, setPolicy] = useState(route.value.rp)
   const [text, setText] = useState(isOnboarding ? sampleData() : '')
   const [precision, setPrecision] = useState(isOnboarding ? 'ms' : 'ns')
