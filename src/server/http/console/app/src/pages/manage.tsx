@@ -8,6 +8,7 @@ import { confirmAndRun } from '../dialog'
 import { formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearSchemaCache } from '../schema'
 import { loadSession, databases, canModify, session, showToast } from '../session'
+import { DatabaseUsage } from './database-usage'
 import { Tokens } from './tokens'
 
 /** The highest replication factor that the server gives a new database's default policy. */
@@ -36,6 +37,7 @@ export function Manage() {
         {!canModify.value && <span class="pill">Read-only: [http] console-read-only is enabled</span>}
       </header>
       <Databases policies={policies} load={loadPolicies} />
+      {names.length > 0 && <DatabaseUsage />}
       <ContinuousQueries />
       <Subscriptions policies={policies} />
       <Users users={users} load={loadUsers} />

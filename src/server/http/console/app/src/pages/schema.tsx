@@ -1,17 +1,21 @@
-// The Schema page: series cardinality per measurement, and value cardinality per tag.
+// The Schema page: the series and size of each measurement, and value cardinality per tag.
 import { useEffect, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
+import type { Row } from '../admin'
 import { quoteIdent, query, send } from '../api'
 import { DatabasePicker, selectedDatabase } from '../controls'
-import { formatBytes, formatCount, durationMs, formatDuration } from '../format'
+import { countOf, formatBytes, formatCount, durationMs, formatDuration } from '../format'
 import { OtherPolicies } from '../policy-choice'
 import { type Measurement, type Policy, chartQuery, describe, policies } from '../schema'
 import { hasPrivilege, session } from '../session'
+import { Notices, formatSize, useReport } from '../usage'
 
 /** The maximum number of measurements listed. */
 const SHOWN_MAX = 100
 /** The number of measurements that start expanded, which loads their tag cardinality. */
 const INITIALLY_EXPANDED = 3
+/** With more series than this, sizes are measured only on request, because that visits every series. */
+const AUTO_SIZES_SERIES_MAX = 100_000
 
 /**
  * The page warns about a tag that has at least this many values, and at least `SUSPICIOUS_SHARE` values per
@@ -22,12 +26,27 @@ const SUSPICIOUS_SHARE = 0.8
 
 type MeasurementCardinality = { name: string; series: number }
 
+const totalSeries = (all: MeasurementCardinality[]) => all.reduce((sum, entry) => sum + entry.series, 0)
+
 export function SchemaPage() {
   const db = selectedDatabase()
   const { find, rp } = route.value
   const mayRead = hasPrivilege('READ', db)
   const [measurements, setMeasurements] = useState<MeasurementCardinality[] | null>(null)
   const [error, setError] = useState('')
+  const [allPolicies, setAllPolicies] = useState<Policy[]>([])
+  const [order, setOrder] = useState('series')
+  const usage = useReport('SHOW MEASUREMENT USAGE ON ' + quoteIdent(db), db)
+  useEffect(() => {
+    let isCurrent = true
+    setAllPolicies([])
+    if (db && mayRead)
+      policies(db).then(
+        found => isCurrent && setAllPolicies(found),
+        () => {},
+      )
+    return () => void (isCurrent = false)
+  }, [db, mayRead])
   useEffect(() => {
     setMeasurements(null)
     setError('')
@@ -37,6 +56,7 @@ export function SchemaPage() {
         result => {
           const counts = result.series.map(({ name, values }) => ({ name, series: Number(values[0][0]) }))
           setMeasurements(counts.sort((a, b) => b.series - a.series || a.name.localeCompare(b.name)))
+          if (counts.length && totalSeries(counts) <= AUTO_SIZES_SERIES_MAX) usage.load()
         },
         error => controller.signal.aborted || setError(error.message),
       )
@@ -44,7 +64,13 @@ export function SchemaPage() {
   }, [db, rp, mayRead])
   const needle = find.toLowerCase()
   const matches = (measurements ?? []).filter(({ name }) => name.toLowerCase().includes(needle))
-  const series = (measurements ?? []).reduce((sum, entry) => sum + entry.series, 0)
+  const policy = rp || allPolicies.find(({ isDefault }) => isDefault)?.name
+  const sizes = new Map(
+    usage.rows?.filter(row => row.retention_policy === policy).map(row => [row.measurement, row]),
+  )
+  const bytesOf = ({ name }: MeasurementCardinality): number => sizes.get(name)?.bytes ?? 0
+  const bySize = [...matches].sort((a, b) => bytesOf(b) - bytesOf(a))
+  const isBySize = order === 'size' && sizes.size > 0
   return (
     <div class="page">
       <header>
@@ -59,9 +85,19 @@ export function SchemaPage() {
         />
         {measurements && (
           <span class="dim">
-            {formatCount(series)} series in {formatCount(measurements.length)}{' '}
-            {measurements.length === 1 ? 'measurement' : 'measurements'}
+            {formatCount(totalSeries(measurements))} series in {countOf(measurements.length, 'measurement')}
           </span>
+        )}
+        {sizes.size > 0 && (
+          <select aria-label="Order" value={order} onChange={event => setOrder(event.currentTarget.value)}>
+            <option value="series">Most series first</option>
+            <option value="size">Largest first</option>
+          </select>
+        )}
+        {Boolean(measurements?.length) && !usage.rows && (
+          <button class="ghost" disabled={usage.isLoading} onClick={usage.load}>
+            {usage.isLoading ? 'Measuring…' : 'Measure sizes'}
+          </button>
         )}
       </header>
       {error && (
@@ -69,8 +105,9 @@ export function SchemaPage() {
           {error}
         </p>
       )}
+      <Notices report={usage} />
       {mayRead ? (
-        <RetentionSummary key={db} db={db} />
+        <RetentionSummary key={db} db={db} allPolicies={allPolicies} usage={usage.rows} />
       ) : (
         <p class="dim">Viewing the schema of {db} requires the READ privilege.</p>
       )}
@@ -83,32 +120,38 @@ export function SchemaPage() {
         <p class="dim">{find ? 'No matches' : 'This retention policy has no data.'}</p>
       )}
       {(measurements?.length === 0 || error) && <OtherPolicies db={db} rp={rp} />}
-      {matches.slice(0, SHOWN_MAX).map((entry, at) => (
+      {(isBySize ? bySize : matches).slice(0, SHOWN_MAX).map((entry, at) => (
         <MeasurementDetails
           key={JSON.stringify([db, rp, entry.name])}
           db={db}
           rp={rp}
           {...entry}
           maxSeries={matches[0].series}
+          size={sizes.get(entry.name)}
+          maxBytes={bytesOf(bySize[0])}
           isOpen={at < INITIALLY_EXPANDED}
         />
       ))}
       {matches.length > SHOWN_MAX && (
-        <p class="dim">Showing the {SHOWN_MAX} measurements with the most series. Search to find others.</p>
+        <p class="dim">
+          Showing the {SHOWN_MAX} measurements with the most {isBySize ? 'bytes' : 'series'}. Search to find
+          others.
+        </p>
       )}
     </div>
   )
 }
 
 /** Shows the duration of each retention policy and the database's size on disk. */
-function RetentionSummary({ db }: { db: string }) {
-  const [allPolicies, setAllPolicies] = useState<Policy[]>([])
+function RetentionSummary(props: { db: string; allPolicies: Policy[]; usage: Row[] | null }) {
+  const { db, allPolicies, usage } = props
   const [size, setSize] = useState<number | null>(null)
   useEffect(() => {
-    if (!db) return
-    policies(db).then(setAllPolicies, () => {})
-    if (session.value?.admin) bytesOnDisk(db).then(setSize, () => {})
-  }, [])
+    if (db && session.value?.admin) bytesOnDisk(db).then(setSize, () => {})
+  }, [usage])
+  // In a cluster, this node's files and one replica of all shards are not comparable.
+  const overhead =
+    size && usage && session.value!.nodes === 1 ? usage.reduce((rest, row) => rest - row.bytes, size) : 0
   return (
     <p class="dim">
       {allPolicies
@@ -118,6 +161,7 @@ function RetentionSummary({ db }: { db: string }) {
         )
         .join(' · ')}
       {size !== null && ` · ${formatBytes(size)} on disk${session.value!.nodes > 1 ? ' (this node)' : ''}`}
+      {overhead > 0 && `, of which ${formatBytes(overhead)} are series keys, indexes and other overhead`}
     </p>
   )
 }
@@ -136,8 +180,17 @@ function MeasurementDetails({
   name,
   series,
   maxSeries,
+  size,
+  maxBytes,
   isOpen,
-}: MeasurementCardinality & { db: string; rp: string; maxSeries: number; isOpen: boolean }) {
+}: MeasurementCardinality & {
+  db: string
+  rp: string
+  maxSeries: number
+  size?: Row
+  maxBytes: number
+  isOpen: boolean
+}) {
   const [details, setDetails] = useState<Measurement | null>(null)
   const [tags, setTags] = useState<[string, number][]>([])
   const [error, setError] = useState('')
@@ -172,10 +225,16 @@ function MeasurementDetails({
   )
   return (
     <details class="section" open={isOpen} onToggle={event => event.currentTarget.open && loadDetails()}>
-      <summary>
+      <summary class={size ? 'sized' : undefined}>
         <h2>{name}</h2>
         <meter min={0} max={maxSeries} value={series} aria-label={`Series in ${name}`} />
         <span class="n">{formatCount(series)} series</span>
+        {size && (
+          <>
+            <meter min={0} max={maxBytes || 1} value={size.bytes} aria-label={`Size of ${name}`} />
+            <span class="n size">{formatSize(size)}</span>
+          </>
+        )}
       </summary>
       {error && (
         <p class="error" role="alert">
