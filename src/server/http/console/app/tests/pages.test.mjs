@@ -89,7 +89,7 @@ test(
   withPage(async () => {
     await page.goto(authServer.url + 'ui/#queries')
     const response = await page.waitForResponse(response =>
-      response.request().postData()?.includes('SHOW+QUERIES'),
+      response.request().postData()?.includes('SHOW+FULL+QUERIES'),
     )
     assert.equal(response.status(), 200)
   }),

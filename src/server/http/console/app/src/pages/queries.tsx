@@ -1,6 +1,6 @@
-// The Queries page: running queries, top queries since startup, and this browser's query history.
-import { useRef, useState } from 'preact/hooks'
-import { query, records } from '../api'
+// The Queries page: running queries, top queries, usage by user, and this browser's query history.
+import { useEffect, useRef, useState } from 'preact/hooks'
+import { type ApiError, query, records } from '../api'
 import { askConfirmation } from '../dialog'
 import { formatBytes, formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearHistory, queryHistory } from '../history'
@@ -8,11 +8,14 @@ import { type NodeResponse, fromAllNodes } from '../nodes'
 import { OpenQuery } from '../open-query'
 import { usePolling } from '../repeat'
 import { copyToClipboard, databases, hasPrivilege, canModify, session, showToast } from '../session'
+import { Notices, useReport } from '../usage'
 
 /** How long a finished query stays listed, so that rows do not shift under the pointer. */
 const FINISHED_VISIBLE_MS = 5000
 const RUNNING_POLL_INTERVAL_MS = 1000
 const TOP_QUERIES_POLL_INTERVAL_MS = 5000
+/** The maximum number of rows in the tables of top queries and of users. */
+const SHOWN_MAX = 100
 
 export function Queries() {
   return (
@@ -22,12 +25,18 @@ export function Queries() {
       </header>
       {(session.value?.admin || readableDatabase()) && <RunningQueries />}
       {session.value?.admin && <TopQueries />}
+      {session.value?.admin && <UserUsage />}
       <QueryHistory />
     </div>
   )
 }
 
-type Query = {
+/** Who sent a query. A value is missing if it is unknown, or if the viewer may not see it. */
+type Sender = Partial<Record<'user' | 'token' | 'address' | 'dashboard', string | null>>
+
+const senderOf = ({ user, token, address, dashboard }: Sender) => ({ user, token, address, dashboard })
+
+type Query = Sender & {
   id: number
   host: string
   text: string
@@ -49,15 +58,11 @@ const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', 
 /** Lists running queries. Memory usage is available only to admins. */
 async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
   if (session.value?.admin) {
-    const entries = await fromAllNodes<{
-      id: number
-      text: string
-      database: string
-      ns: number
-      memory: number
-      killed: boolean
-    }>('queries')
-    return entries.map(({ id, text, database, ns, memory, killed, node }) => ({
+    const entries = await fromAllNodes<
+      Sender & { id: number; text: string; database: string; ns: number; memory: number; killed: boolean }
+    >('queries')
+    return entries.map(({ id, text, database, ns, memory, killed, node, ...sender }) => ({
+      ...senderOf(sender),
       id,
       text,
       database,
@@ -67,8 +72,13 @@ async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
       host: node.host,
     }))
   }
-  const result = await query('SHOW QUERIES', { db: readableDatabase(), skipsQueue: true })
+  const options = { db: readableDatabase(), skipsQueue: true }
+  // During an upgrade, a load balancer may send the request to an older node.
+  const result = await query('SHOW FULL QUERIES', options).catch((error: ApiError) =>
+    error.status === 400 ? query('SHOW QUERIES', options) : Promise.reject(error),
+  )
   return records(result).map(row => ({
+    ...senderOf(row),
     id: row.qid,
     host: row.tcp_host ?? '',
     text: row.query,
@@ -87,7 +97,7 @@ function RunningQueries() {
     try {
       const now = Date.now()
       const running = (await runningQueries())
-        .filter(({ text }) => text && text !== 'SHOW QUERIES')
+        .filter(({ text }) => text && !/^SHOW (FULL )?QUERIES$/.test(text))
         .map(entry => ({ ...entry, lastSeen: now }))
       const isSame = (a: Query, b: Query) => a.id === b.id && a.host === b.host
       const retained = previous.current
@@ -127,6 +137,7 @@ function RunningQueries() {
                 <th class="n">Duration</th>
                 {session.value!.nodes > 1 && <th>Node</th>}
                 <th>Database</th>
+                <th>Sender</th>
                 <th class="n">Memory</th>
                 <th>Query</th>
                 <th>
@@ -143,6 +154,7 @@ function RunningQueries() {
                   <td class="n">{formatDuration(entry.ms)}</td>
                   {session.value!.nodes > 1 && <td>{entry.host}</td>}
                   <td>{entry.database}</td>
+                  <SenderCell {...senderOf(entry)} />
                   <td class="n">{entry.memory ? formatBytes(entry.memory) : '–'}</td>
                   <td class="statement">
                     <code>{entry.text}</code>
@@ -169,6 +181,15 @@ function RunningQueries() {
   )
 }
 
+const SenderCell = ({ user, token, address, dashboard }: Sender) => (
+  <td class="sender">
+    {user || (!address && '–')}
+    {token && <small>token {token}</small>}
+    {address && <small>{address}</small>}
+    {dashboard && <small>dashboard {dashboard}</small>}
+  </td>
+)
+
 const Actions = ({ q, db, rp }: { q: string; db: string; rp?: string }) => (
   <>
     <OpenQuery q={q} db={db} rp={rp} />
@@ -192,6 +213,8 @@ type Statement = {
   node?: NodeResponse<unknown>
   /** The slowest run, including the literals that are stripped from `text`. */
   example?: { q: string; rp: string } | null
+  /** The statistics of the last hour, if it ran then. */
+  hour?: Pick<Statement, 'calls' | 'errors' | 'total_ns' | 'longest_ns' | 'memory'> | null
 }
 const COLUMNS: [keyof Statement, string, (value: any) => string][] = [
   ['calls', 'Calls', formatCount],
@@ -220,23 +243,32 @@ export function mergeStatements(entries: Statement[]): Statement[] {
   return [...merged.values()].map(entry => ({ ...entry, mean_ns: entry.total_ns / entry.calls }))
 }
 
+const inLastHour = (entries: Statement[]) =>
+  entries.flatMap(entry => (entry.hour ? [{ ...entry, ...entry.hour }] : []))
+
 function TopQueries() {
   const [entries, setEntries] = useState<Statement[]>([])
   const [sortColumn, setSortColumn] = useState<keyof Statement>('total_ns')
+  const [period, setPeriod] = useState('startup')
   usePolling(TOP_QUERIES_POLL_INTERVAL_MS, () =>
-    fromAllNodes<Statement>('statements').then(
-      fetched => setEntries(mergeStatements(fetched)),
-      () => {},
-    ),
+    fromAllNodes<Statement>('statements').then(setEntries, () => {}),
   )
-  const sorted = [...entries].sort((a, b) => Number(b[sortColumn]) - Number(a[sortColumn])).slice(0, 100)
+  const sorted = mergeStatements(period === 'hour' ? inLastHour(entries) : entries)
+    .sort((a, b) => Number(b[sortColumn]) - Number(a[sortColumn]))
+    .slice(0, SHOWN_MAX)
   return (
     <section>
       <h2>
-        Top queries <small>Since startup. Queries that differ only in their literals are grouped.</small>
+        Top queries <small>Queries that differ only in their literals are grouped.</small>
       </h2>
-      {!entries.length ? (
-        <p class="dim">No queries yet.</p>
+      <div class="bar">
+        <select aria-label="Period" value={period} onChange={event => setPeriod(event.currentTarget.value)}>
+          <option value="startup">Since startup</option>
+          <option value="hour">Last hour</option>
+        </select>
+      </div>
+      {!sorted.length ? (
+        <p class="dim">No queries in this period.</p>
       ) : (
         <div class="wide">
           <table>
@@ -276,6 +308,52 @@ function TopQueries() {
           </table>
         </div>
       )}
+    </section>
+  )
+}
+
+function UserUsage() {
+  const usage = useReport('SHOW USER USAGE')
+  useEffect(usage.load, [])
+  const rows = usage.rows ?? []
+  return (
+    <section>
+      <h2>
+        Usage by user {rows.length > 0 && <small>Since {formatTimestamp(rows[0].since).slice(0, 19)}</small>}
+      </h2>
+      <Notices report={usage} />
+      {rows.length > 0 && (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                <th>User</th>
+                <th class="n">Points written</th>
+                <th class="n">Queries</th>
+                <th class="n">Query time</th>
+              </tr>
+            </thead>
+            <tbody>
+              {rows.slice(0, SHOWN_MAX).map(row => (
+                <tr key={row.user}>
+                  <td>{row.user || <span class="dim">without authentication</span>}</td>
+                  <td class="n">{formatCount(row.points_written)}</td>
+                  <td class="n">{formatCount(row.queries)}</td>
+                  <td class="n">{row.query_time_ms ? formatDuration(row.query_time_ms) : '–'}</td>
+                </tr>
+              ))}
+            </tbody>
+          </table>
+        </div>
+      )}
+      <div class="bar new">
+        <button class="ghost" disabled={usage.isLoading} onClick={usage.load}>
+          Refresh
+        </button>
+        {rows.length > SHOWN_MAX && (
+          <span class="dim">Showing the first {SHOWN_MAX} users. SHOW USER USAGE lists all.</span>
+        )}
+      </div>
     </section>
   )
 }
