@@ -32,6 +32,15 @@ class DatabaseTest(unittest.TestCase):
     def write(self, lines: list[str], policy: str = "autogen") -> None:
         self.admin.write_points(lines, "s", retention_policy=policy, protocol="line", consistency="all")
 
+    def create_token(self) -> str:
+        """Returns the token `device` of a user that has the database's name, and may only append to it."""
+        self.admin.create_user(self.database, PASSWORD)
+        self.admin.grant_privilege("APPEND", self.database, self.database)
+        return str(self.column(f"CREATE TOKEN device FOR {self.database}", "token")[0])
+
+    def drop_token(self) -> None:
+        self.admin.query(f"DROP TOKEN device FOR {self.database}", method="POST")
+
     def column(self, query: str, name: str) -> list[Any]:
         return [point[name] for point in self.admin.query(query, epoch="s", method="POST").get_points()]
 
@@ -88,6 +97,18 @@ class Version2(DatabaseTest):
         buckets.delete_bucket(bucket)
         self.assertIsNone(buckets.find_bucket_by_name("garden"))
 
+    def test_token_appends_until_it_is_dropped(self) -> None:
+        client = self.enterContext(v2.InfluxDBClient(URL, self.create_token(), org="any name"))
+        writer = self.enterContext(client.write_api(v2.client.write_api.SYNCHRONOUS))
+        writer.write(self.database, record="m v=1 1")
+        start, stop = datetime.fromtimestamp(0, UTC), datetime.now(UTC)
+        with self.assertRaisesRegex(v2.rest.ApiException, r"\(403\)"):
+            client.delete_api().delete(start, stop, '_measurement="m"', self.database)
+        self.drop_token()
+        with self.assertRaisesRegex(v2.rest.ApiException, r"\(401\)"):
+            writer.write(self.database, record="m v=2 2")
+        self.assertEqual(self.column("SELECT v FROM m", "v"), [1])
+
     def test_flux_is_refused_with_the_reason(self) -> None:
         with self.assertRaisesRegex(v2.rest.ApiException, "Flux is not supported"):
             self.client.query_api().query("buckets()")
@@ -106,8 +127,19 @@ class Version2(DatabaseTest):
 
 
 class Version3(DatabaseTest):
-    def connect(self, **options: Any) -> Any:
-        return self.enterContext(v3.InfluxDBClient3(host=URL, token=TOKEN, database=self.database, **options))
+    def connect(self, token: str = TOKEN, **options: Any) -> Any:
+        return self.enterContext(v3.InfluxDBClient3(host=URL, token=token, database=self.database, **options))
+
+    def test_token_writes_on_both_routes_until_it_is_dropped(self) -> None:
+        token = self.create_token()
+        clients = [self.connect(token), self.connect(token, write_use_v2_api=False, auth_scheme="Bearer")]
+        for second, client in enumerate(clients):
+            client.write(f"m v=1 {second}", write_precision="s")
+        self.drop_token()
+        for client in clients:
+            with self.assertRaisesRegex(Exception, "authorization failed"):
+                client.write("m v=2 5", write_precision="s")
+        self.assertEqual(self.column("SELECT v FROM m", "time"), [0, 1])
 
     def test_default_route_accepts_points(self) -> None:
         self.connect().write(v3.Point("m").field("v", 1).time(5, "s"))
