@@ -111,6 +111,58 @@ test(
 )
 
 test(
+  'a token is shown once, logs in, and stops working when it is dropped',
+  withPage(async () => {
+    await authServer.query("CREATE USER meter WITH PASSWORD 'm'", ROOT)
+    page = await openPage({ permissions: ['clipboard-read', 'clipboard-write'] })
+    await page.goto(authServer.url + 'ui/#manage')
+    await logIn(ROOT.u, ROOT.p)
+    await page.getByLabel('meter can only append to secret').click()
+    await dialog().getByText('GRANT APPEND ON "secret" TO "meter"').waitFor()
+    await confirm()
+    await page.locator('[aria-label="meter can only append to secret"]:checked').waitFor()
+
+    await page.getByLabel('New token user').selectOption('meter')
+    await page.getByLabel('New token name').fill('hall 1')
+    await page.getByLabel('New token lifetime').fill('30d')
+    await page.getByRole('button', { name: 'Create token' }).click()
+    await dialog().getByText('CREATE TOKEN "hall 1" FOR "meter" WITH DURATION 30d').waitFor()
+    await confirm()
+    await page.getByRole('button', { name: 'Copy token' }).click()
+    await page.getByText('Token copied').waitFor()
+    const secret = await page.evaluate(() => navigator.clipboard.readText())
+    assert.match(secret, /^tmk_[0-9a-f]{48}$/)
+    const row = page.getByRole('row').filter({ hasText: 'hall 1' })
+    assert.match(await row.textContent(), /^meterhall 1(20\d\d-\d\d-\d\d [\d:]{8}){2}Drop token$/)
+    assert.deepEqual(await accessibilityProblems(page, 'tokens'), [])
+    const stored = await page.evaluate(() => JSON.stringify([location.href, localStorage, sessionStorage]))
+    assert.ok(!stored.includes(secret))
+    await page.reload()
+    await row.waitFor()
+    assert.ok(!(await page.content()).includes(secret))
+
+    const device = await openPage()
+    await device.goto(authServer.url + 'ui/#write')
+    await device.getByLabel('Password or token').fill(secret)
+    await device.keyboard.press('Enter')
+    await device.getByLabel('Points in line protocol').fill('salaries amount=2')
+    await device.getByRole('button', { name: /^Write/ }).click()
+    await device.getByText('Written to secret').waitFor()
+
+    await page.getByRole('button', { name: 'Drop token hall 1 of meter' }).click()
+    await confirm()
+    await page.getByText('No tokens.').waitFor()
+    await device.reload()
+    await device.getByLabel('Password or token').fill(secret)
+    await device.keyboard.press('Enter')
+    await device.getByRole('alert').filter({ hasText: 'Invalid or expired token' }).waitFor()
+
+    await page.goto(authServer.url + 'ui/#queries')
+    await page.getByRole('row').filter({ hasText: /^meter1/ }).waitFor()
+  }),
+)
+
+test(
   'no query, history or schema survives a logout',
   withPage(async () => {
     page = await openPage()
@@ -157,6 +209,7 @@ test(
     await page.goto(server.url + 'ui/#schema?db=telegraf')
     await page.getByText('5 series in 1 measurement').waitFor()
     await page.getByLabel('Values of hostname').waitFor()
+    await page.getByLabel('Size of cpu').waitFor()
     await screenshot(page, 'schema')
     await page.getByRole('link', { name: /^usage_user/ }).click()
     await page.locator('.u-over').waitFor()
@@ -183,6 +236,7 @@ test(
       body,
     })
     await page.getByRole('button', { name: 'Kill query' }).first().waitFor()
+    await page.locator('.sender').getByText('127.0.0.1').first().waitFor()
     await screenshot(page, 'queries')
     await page.getByRole('button', { name: 'Kill query' }).first().click()
     await confirm()
@@ -196,6 +250,7 @@ test(
   withPage(async () => {
     await server.query("SELECT max(processes) FROM cpu WHERE hostname = 'host_3'", { db: 'telegraf' })
     await page.goto(server.url + 'ui/#queries?view=table')
+    await page.getByLabel('Period').selectOption('Last hour')
     await page
       .getByRole('row')
       .filter({ hasText: 'SELECT max(processes) FROM cpu WHERE hostname = ?' })
@@ -292,6 +347,20 @@ test(
     await page.locator('[aria-label="eva can read telegraf"]:checked').waitFor()
     await screenshot(page, 'manage')
     assert.match(JSON.stringify(await server.query('SHOW GRANTS FOR eva')), /"telegraf","READ"/)
+  }),
+)
+
+test(
+  'a series limit is shown beside the usage of its database',
+  withPage(async () => {
+    await page.getByLabel('Database to limit').selectOption('slow')
+    await page.getByLabel('Series limit').fill('50000')
+    await page.getByRole('button', { name: 'Set series limit' }).click()
+    await dialog().getByText('ALTER DATABASE "slow" SERIES LIMIT 50000').waitFor()
+    await confirm()
+    await page.getByRole('button', { name: 'Measure sizes' }).click()
+    const row = page.getByRole('row').filter({ hasText: '50,000' })
+    await row.getByRole('cell', { name: '1', exact: true }).waitFor()
   }),
 )
 
