@@ -28,7 +28,7 @@ export function DatabaseUsage() {
                 <th>Database</th>
                 <th class="n">Size</th>
                 <th class="n">Series</th>
-                <th class="n">Series limit</th>
+                <th class="n">Limit on active series</th>
                 <th>Accepts no new series</th>
               </tr>
             </thead>
