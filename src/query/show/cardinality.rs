@@ -83,7 +83,7 @@ async fn count_measurements(
 
 /// If the keys do not fit in memory, and a node of an earlier release prevents reading them in pages, a
 /// series counts once for each core that has it.
-async fn count_all_series(
+pub(super) async fn count_all_series(
     scope: &[(PolicyName, MeasurementFilter)],
     context: &ShowContext<'_>,
     source: &impl DataSource,

@@ -181,7 +181,12 @@ impl DataSource for FakeSource {
                     let items = std::iter::from_fn(|| window.pop()).map(|(item, ())| item).collect();
                     SchemaQueryReply::Page(PageReply { items, next: window.end().map(Vec::from) })
                 }
-                SchemaQueryKind::Cost => SchemaQueryReply::Cost(ScanCost::default()),
+                // A series takes 100 bytes times its timestamp, and has a cached point for each field.
+                SchemaQueryKind::Cost => SchemaQueryReply::Cost(ScanCost {
+                    block_bytes: core_series.iter().map(|(.., time)| 100 * time.unsigned_abs()).sum(),
+                    cached_values: core_series.iter().map(|(_, fields, _)| fields.len() as u64).sum(),
+                    ..ScanCost::default()
+                }),
             });
         }
         Ok(replies)

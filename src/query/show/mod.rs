@@ -15,6 +15,7 @@ pub mod meta;
 mod rows;
 pub mod schema;
 pub mod tags;
+pub mod usage;
 
 #[cfg(test)]
 mod tests;

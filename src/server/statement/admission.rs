@@ -52,6 +52,8 @@ pub(super) fn lists_schema(statement: &Statement) -> bool {
             | ShowTagKeys(_)
             | ShowTagValues(_)
             | ShowCardinality(_)
+            | ShowDatabaseUsage
+            | ShowMeasurementUsage { .. }
     )
 }
 

@@ -148,8 +148,12 @@ pub(crate) async fn execute(
             show::cardinality::cardinality(statement, &request, source, sink).await
         }
 
-        Statement::ShowDatabaseUsage | Statement::ShowMeasurementUsage { .. } => {
-            Err(QueryError::statement("not implemented"))
+        Statement::ShowDatabaseUsage => {
+            let may_read = |database: &str| context.may_read(database);
+            Box::pin(show::usage::databases(&request, source, &meta, may_read, sink)).await
+        }
+        Statement::ShowMeasurementUsage { .. } => {
+            Box::pin(show::usage::measurements(&request, source, sink)).await
         }
 
         Statement::ShowSeriesLimits => show::meta::series_limits(&meta, sink).await,

@@ -8,3 +8,4 @@ mod into;
 mod limits;
 mod overload;
 mod query;
+mod sizes;
