@@ -2,7 +2,7 @@
 import { signal } from '@preact/signals'
 import type { ComponentChildren } from 'preact'
 import { useEffect, useRef, useState } from 'preact/hooks'
-import { query } from './api'
+import { type QueryResult, query } from './api'
 import { loadDatabases, showToast } from './session'
 
 type Confirmation = {
@@ -17,6 +17,8 @@ type Confirmation = {
   details?: ComponentChildren
   /** The label of the button that confirms. */
   action?: string
+  /** Whether the change deletes, revokes or kills something, which makes that button red. */
+  isDestructive?: boolean
   resolve(isConfirmed: boolean): void
 }
 
@@ -26,22 +28,24 @@ const pending = signal<Confirmation | null>(null)
 export const askConfirmation = (
   title: string,
   statement: string,
-  more?: Pick<Confirmation, 'name' | 'note' | 'details' | 'action'>,
+  more?: Omit<Confirmation, 'title' | 'statement' | 'resolve'>,
 ) => new Promise<boolean>(resolve => (pending.value = { title, statement, ...more, resolve }))
 
 /** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
 export async function confirmAndRun(
   title: string,
   statement: string,
-  options: { db?: string; name?: string; onSuccess?(): unknown } = {},
+  options: { db?: string; name?: string; note?: string; onSuccess?(result: QueryResult): unknown } = {},
 ): Promise<boolean> {
   const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
-  if (!(await askConfirmation(title, masked, { name: options.name }))) return false
+  const isDestructive = /^(DROP|REVOKE) /.test(statement)
+  const { name, note } = options
+  if (!(await askConfirmation(title, masked, { name, note, isDestructive }))) return false
   try {
-    await query(statement, { db: options.db, skipsQueue: true })
+    const result = await query(statement, { db: options.db, skipsQueue: true })
     showToast('Statement executed')
     await loadDatabases()
-    options.onSuccess?.()
+    options.onSuccess?.(result)
     return true
   } catch (error) {
     showToast((error as Error).message)
@@ -90,7 +94,7 @@ export function ConfirmDialog() {
           <button type="button" class="ghost" onClick={() => close(false)}>
             Cancel
           </button>
-          <button class="main" disabled={!isReady}>
+          <button class={confirmation.isDestructive ? 'main destructive' : 'main'} disabled={!isReady}>
             {confirmation.action ?? 'Confirm'}
           </button>
         </div>

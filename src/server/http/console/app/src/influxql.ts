@@ -4,6 +4,7 @@ import { StreamLanguage } from '@codemirror/language'
 import { tags } from '@lezer/highlight'
 import type { EditorView } from '@codemirror/view'
 import { queryColumn, quoteIdent, quoteString } from './api'
+import { countOf } from './format'
 import type { Schema } from './schema'
 
 const KEYWORDS = (
@@ -39,9 +40,11 @@ const FUNCTIONS: Record<string, string> = {
   moving_average: '(field, N)',
   integral: 'area under the curve',
   elapsed: 'time between rows',
+  lag: 'previous value',
   increase: 'growth of a counter',
   rate: 'growth of a counter per second',
   time_weighted_mean: 'average over time',
+  time_weighted_sum: '(field, 1h)',
   date_part: "('dow', time)",
   date_trunc: "('month', now())",
   shift: '(aggregate, 1w)',
@@ -155,7 +158,7 @@ export async function complete(
     const options = Object.entries(schema.measurements).map(([name, { fields, tags }]) => ({
       label: quoteIfNeeded(name),
       type: 'class',
-      detail: `${Object.keys(fields).length} fields, ${tags.length} tags`,
+      detail: `${countOf(Object.keys(fields).length, 'field')}, ${countOf(tags.length, 'tag')}`,
     }))
     return { from: word.from, options }
   }

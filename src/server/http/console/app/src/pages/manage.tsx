@@ -1,23 +1,15 @@
-// The Manage page: databases, continuous queries, subscriptions and users. Every change shows its statement
-// first.
+// The Manage page: databases, continuous queries, subscriptions, users and tokens. Every change shows its
+// statement first.
 import { useEffect, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
-import { quoteIdent, query, records, responseError, send, quoteString } from '../api'
+import { DropButton, Form, type Row, queryRows, useRows } from '../admin'
+import { quoteIdent, responseError, send, quoteString } from '../api'
 import { confirmAndRun } from '../dialog'
 import { formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearSchemaCache } from '../schema'
 import { loadSession, databases, canModify, session, showToast } from '../session'
-
-type Row = Record<string, any>
-const queryRows = (q: string) => query(q, { skipsQueue: true }).then(records, () => [] as Row[])
-
-/** Loads rows and returns them with a function that reloads them. */
-function useRows(fetchRows: () => Promise<Row[]>, dependencies: unknown[] = []): [Row[], () => void] {
-  const [rows, setRows] = useState<Row[]>([])
-  const load = () => void fetchRows().then(setRows)
-  useEffect(load, dependencies)
-  return [rows, load]
-}
+import { DatabaseUsage } from './database-usage'
+import { Tokens } from './tokens'
 
 /** The highest replication factor that the server gives a new database's default policy. */
 const DEFAULT_REPLICAS_MAX = 3
@@ -31,6 +23,7 @@ export function Manage() {
       : []
     return rows.map(row => ({ ...row, database: names[row.statement] }))
   }, [names.join('\n')])
+  const [users, loadUsers] = useRows(usersWithPrivileges)
   useEffect(() => {
     // Nodes may have joined since the page was loaded, which changes the default replication factor.
     loadSession()
@@ -44,49 +37,14 @@ export function Manage() {
         {!canModify.value && <span class="pill">Read-only: [http] console-read-only is enabled</span>}
       </header>
       <Databases policies={policies} load={loadPolicies} />
+      {names.length > 0 && <DatabaseUsage />}
       <ContinuousQueries />
       <Subscriptions policies={policies} />
-      <Users />
+      <Users users={users} load={loadUsers} />
+      {users.length > 0 && <Tokens users={users} />}
     </div>
   )
 }
-
-/** A form for building a statement. It is hidden in read-only mode. */
-function Form({
-  label,
-  children,
-  onSubmit,
-}: {
-  label: string
-  children: preact.ComponentChildren
-  onSubmit(fields: Record<string, string>): Promise<boolean>
-}) {
-  if (!canModify.value) return null
-  return (
-    <form
-      class="bar new"
-      onSubmit={async event => {
-        event.preventDefault()
-        const form = event.currentTarget
-        if (await onSubmit(Object.fromEntries(new FormData(form)) as Record<string, string>)) form.reset()
-      }}
-    >
-      {children}
-      <button class="ghost">{label}</button>
-    </form>
-  )
-}
-
-const DropButton = ({ kind, target, onClick }: { kind: string; target: string; onClick(): void }) => (
-  <button
-    class="ghost bad"
-    aria-label={`Drop ${kind} ${target}`}
-    disabled={!canModify.value}
-    onClick={onClick}
-  >
-    Drop {kind}
-  </button>
-)
 
 const formatRetention = (duration: string) =>
   duration === '0s' ? 'infinite' : formatDuration(durationMs(duration))
@@ -447,37 +405,21 @@ function Subscriptions({ policies }: { policies: Row[] }) {
   )
 }
 
-/** Maps each privilege in SHOW GRANTS to whether it allows reading and writing. */
-const PRIVILEGES: Record<string, [boolean, boolean]> = {
-  'READ': [true, false],
-  'WRITE': [false, true],
-  'ALL PRIVILEGES': [true, true],
-  'ALL': [true, true],
+async function usersWithPrivileges(): Promise<Row[]> {
+  const rows = await queryRows('SHOW USERS')
+  return Promise.all(
+    rows.map(async row => {
+      const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
+      return {
+        ...row,
+        privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])),
+      }
+    }),
+  )
 }
 
-function Users() {
-  const [users, load] = useRows(async () => {
-    const rows = await queryRows('SHOW USERS')
-    return Promise.all(
-      rows.map(async row => {
-        const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
-        return {
-          ...row,
-          privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])),
-        }
-      }),
-    )
-  })
+function Users({ users, load }: { users: Row[]; load(): void }) {
   const names = databases.value ?? []
-  async function setPrivilege(user: string, database: string, [reads, writes]: [boolean, boolean]) {
-    const privilege = reads && writes ? 'ALL' : reads ? 'READ' : 'WRITE'
-    const statement =
-      reads || writes
-        ? `GRANT ${privilege} ON ${quoteIdent(database)} TO ${quoteIdent(user)}`
-        : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
-    await confirmAndRun('Change privileges?', statement)
-    load()
-  }
   return (
     <section>
       <h2>
@@ -523,40 +465,13 @@ function Users() {
                       }}
                     />
                   </td>
-                  {names.map(name => {
-                    const [reads, writes] = PRIVILEGES[privileges[name]] ?? [false, false]
-                    if (admin) return <td class="dim">all</td>
-                    return (
-                      <td class="privileges">
-                        <label class="tick">
-                          <input
-                            type="checkbox"
-                            checked={reads}
-                            disabled={!canModify.value}
-                            aria-label={`${user} can read ${name}`}
-                            onClick={event => {
-                              event.preventDefault()
-                              setPrivilege(user, name, [!reads, writes])
-                            }}
-                          />
-                          read
-                        </label>
-                        <label class="tick">
-                          <input
-                            type="checkbox"
-                            checked={writes}
-                            disabled={!canModify.value}
-                            aria-label={`${user} can write to ${name}`}
-                            onClick={event => {
-                              event.preventDefault()
-                              setPrivilege(user, name, [reads, !writes])
-                            }}
-                          />
-                          write
-                        </label>
-                      </td>
-                    )
-                  })}
+                  {names.map(name =>
+                    admin ? (
+                      <td class="dim">all</td>
+                    ) : (
+                      <Grant user={user} database={name} privilege={privileges[name]} onChange={load} />
+                    ),
+                  )}
                   <td class="actions">
                     <DropButton
                       kind="user"
@@ -624,5 +539,48 @@ function Users() {
         </Form>
       )}
     </section>
+  )
+}
+
+/** Shows a user's one grant on a database. `privilege` is its name in SHOW GRANTS. */
+function Grant(props: { user: string; database: string; privilege?: string; onChange(): void }) {
+  const { user, database, privilege } = props
+  const reads = privilege === 'READ' || privilege === 'ALL PRIVILEGES'
+  const writes = privilege === 'WRITE' || privilege === 'ALL PRIVILEGES'
+  const appends = privilege === 'APPEND'
+  async function change(next: string) {
+    const statement = next
+      ? `GRANT ${next} ON ${quoteIdent(database)} TO ${quoteIdent(user)}`
+      : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
+    const replaces = appends ? Boolean(next) : next === 'APPEND' && (reads || writes)
+    const note = replaces ? `This replaces ${privilege}: APPEND cannot be combined with others.` : undefined
+    await confirmAndRun('Change privileges?', statement, { note })
+    props.onChange()
+  }
+  const combined = (reads: boolean, writes: boolean) =>
+    reads && writes ? 'ALL' : reads ? 'READ' : writes ? 'WRITE' : ''
+  const choices: [string, string, boolean, string][] = [
+    ['read', 'read', reads, combined(!reads, writes)],
+    ['write', 'write to', writes, combined(reads, !writes)],
+    ['append', 'only append to', appends, appends ? '' : 'APPEND'],
+  ]
+  return (
+    <td class="privileges">
+      {choices.map(([label, verb, isChecked, next]) => (
+        <label class="tick">
+          <input
+            type="checkbox"
+            checked={isChecked}
+            disabled={!canModify.value}
+            aria-label={`${user} can ${verb} ${database}`}
+            onClick={event => {
+              event.preventDefault()
+              change(next)
+            }}
+          />
+          {label}
+        </label>
+      ))}
+    </td>
   )
 }
