@@ -1,29 +1,48 @@
 //! `SERIES LIMIT`: a database's limit on active series, and the measurements that it has stopped.
 
 use tidemark_engine::binary_struct;
+use tidemark_engine::data::ShardGroupId;
 
-/// The most measurements that are stopped in one database.
+/// The most stops in one database.
 pub const STOPS_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SeriesLimit {
     /// 0 means no limit, and then there are no stops.
     pub max: u64,
-    /// Sorted by measurement, without duplicates.
+    /// Sorted by measurement and tag, without duplicates.
     pub stops: Vec<Stop>,
 }
 
 /// A measurement that accepts no new series.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stop {
+    /// Empty if the database accepts no new measurements.
     pub measurement: Vec<u8>,
-    /// The tag that is the likely cause.
+    /// The tag that is the likely cause. The stop does not apply to series without it.
     pub tag: Option<Vec<u8>>,
-    /// The number of active series in the measurement when it was stopped.
+    /// Roughly how many active series, or measurements, the stop applies to.
     pub series: u64,
+    /// Old or future shard groups that were being written. Their series stay active while the stop lasts.
+    pub groups: Vec<ShardGroupId>,
 }
 
-binary_struct!(Stop { measurement, tag, series });
+binary_struct!(Stop { measurement, tag, series, groups });
+
+impl Stop {
+    pub fn is_of_new_measurements(&self) -> bool {
+        self.measurement.is_empty()
+    }
+
+    /// Returns whether both stops apply to the same series.
+    pub fn has_same_target(&self, other: &Self) -> bool {
+        self.target() == other.target()
+    }
+
+    fn target(&self) -> (&[u8], Option<&[u8]>) {
+        (&self.measurement, self.tag.as_deref())
+    }
+}
 
 impl SeriesLimit {
     /// Raising or removing the limit ends all stops.
@@ -34,12 +53,21 @@ impl SeriesLimit {
         self.max = max;
     }
 
-    /// Replaces the stops, unless the limit has changed since they were decided for `max`.
+    /// Adds stops or updates their counts, and ends all if `stops` is empty. Nodes decide concurrently, so
+    /// none replaces the list. Does nothing if the limit has changed since they were decided for `max`.
     pub(crate) fn set_stops(&mut self, max: u64, stops: &[Stop]) {
-        if max == self.max && max != 0 {
-            self.stops = stops.iter().take(STOPS_MAX).cloned().collect();
-            self.stops.sort_by(|a, b| a.measurement.cmp(&b.measurement));
-            self.stops.dedup_by(|a, b| a.measurement == b.measurement);
+        if max != self.max || max == 0 {
+            return;
+        }
+        if stops.is_empty() {
+            self.stops.clear();
+        }
+        for stop in stops {
+            match self.stops.binary_search_by(|existing| existing.target().cmp(&stop.target())) {
+                Ok(at) => self.stops[at].series = stop.series,
+                Err(at) if self.stops.len() < STOPS_MAX => self.stops.insert(at, stop.clone()),
+                Err(_) => {}
+            }
         }
     }
 }
@@ -48,9 +76,23 @@ impl SeriesLimit {
 mod tests {
     use super::*;
 
+    fn stop(measurement: &str, series: u64) -> Stop {
+        Stop { measurement: measurement.into(), tag: None, series, groups: Vec::new() }
+    }
+
+    #[test]
+    fn stops_of_several_nodes_add_up_and_end_together() {
+        let mut limit = SeriesLimit { max: 10, stops: Vec::new() };
+        limit.set_stops(10, &[stop("b", 1), stop("c", 1)]);
+        limit.set_stops(10, &[stop("a", 2), stop("b", 2)]);
+        assert_eq!(limit.stops, [stop("a", 2), stop("b", 2), stop("c", 1)]);
+        limit.set_stops(10, &[]);
+        assert_eq!(limit.stops, []);
+    }
+
     #[test]
     fn stops_last_until_the_limit_is_raised_or_removed() {
-        let stops = [Stop { measurement: b"m".to_vec(), tag: None, series: 11 }];
+        let stops = [stop("m", 11)];
         for (max, expected) in [(9, 1), (10, 1), (11, 0), (0, 0)] {
             let mut limit = SeriesLimit { max: 10, stops: Vec::new() };
             limit.set_stops(10, &stops);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 use prost::Message;
+use tidemark_engine::data::ShardGroupId;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 
 use crate::data::{ClusterMeta, DatabaseInfo};
@@ -80,6 +81,8 @@ struct StoppedMeasurement {
     tag: Option<Vec<u8>>,
     #[prost(uint64, tag = "3")]
     series: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    groups: Vec<u64>,
 }
 
 impl Fields for TaggedFields {
@@ -158,8 +161,12 @@ impl DatabaseLimit {
     fn of(database: &DatabaseInfo) -> Option<Self> {
         let SeriesLimit { max, stops } = &database.series_limit;
         let stops = stops.iter().cloned();
-        let stops =
-            stops.map(|Stop { measurement, tag, series }| StoppedMeasurement { measurement, tag, series });
+        let stops = stops.map(|Stop { measurement, tag, series, groups }| StoppedMeasurement {
+            measurement,
+            tag,
+            series,
+            groups: groups.iter().map(|group| group.0).collect(),
+        });
         (*max != 0).then(|| Self { database: database.id.0, max: *max, stops: stops.collect() })
     }
 
@@ -167,8 +174,12 @@ impl DatabaseLimit {
         let database = meta.databases.iter_mut().find(|database| database.id.0 == self.database);
         let database = database.filter(|database| database.series_limit.max == 0 && self.max != 0);
         let stops = self.stops.into_iter();
-        let stops =
-            stops.map(|StoppedMeasurement { measurement, tag, series }| Stop { measurement, tag, series });
+        let stops = stops.map(|StoppedMeasurement { measurement, tag, series, groups }| Stop {
+            measurement,
+            tag,
+            series,
+            groups: groups.into_iter().map(ShardGroupId).collect(),
+        });
         Arc::make_mut(database.ok_or(Malformed("invalid series limit"))?).series_limit =
             SeriesLimit { max: self.max, stops: stops.collect() };
         Ok(())
