@@ -71,21 +71,31 @@ impl<'a, S: DataSource> Listing<'a, S> {
                 schema::queries(source, policy, names, condition, &whole_kind, count_max, context).await?;
             queries.extend(of_policy.into_iter().map(|query| (policy.clone(), query)));
         }
-        let (items, from, next, at, reply_count, bytes) = Default::default();
-        let charge = source.charge();
-        let mut listing =
-            Self { source, context, kind, queries, items, from, next, at, reply_count, bytes, charge };
+        let mut listing = Self::new(source, context, kind, queries);
         let has_pages = source.supports_listing_pages();
         match listing.read_whole(has_pages).await {
-            Err(QueryError::MemoryLimitExceeded { .. }) if has_pages => {
-                let shards =
-                    listing.queries.iter().map(|(policy, query)| source.shard_count(policy, query.time));
-                listing.reply_count = shards.sum();
-                Box::pin(listing.read_page(Vec::new())).await?;
-            }
+            Err(QueryError::MemoryLimitExceeded { .. }) if has_pages => listing.read_first_page().await?,
             result => result?,
         }
         Ok(listing)
+    }
+
+    /// Returns a listing that has read nothing yet.
+    pub(super) fn new(
+        source: &'a S,
+        context: &'a ShowContext<'a>,
+        kind: ItemKind,
+        queries: Vec<(PolicyName, SchemaQuery)>,
+    ) -> Self {
+        let (items, from, next, at, reply_count, bytes) = Default::default();
+        let charge = source.charge();
+        Self { source, context, kind, queries, items, from, next, at, reply_count, bytes, charge }
+    }
+
+    pub(super) async fn read_first_page(&mut self) -> Result<()> {
+        let shards = self.queries.iter().map(|(policy, query)| self.source.shard_count(policy, query.time));
+        self.reply_count = shards.sum();
+        Box::pin(self.read_page(Vec::new())).await
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<&[u8]>> {

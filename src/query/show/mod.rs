@@ -4,6 +4,7 @@
 //! statements cover one retention policy (the one in the FROM clause, or the default). SHOW MEASUREMENTS,
 //! SHOW TAG KEYS and SHOW TAG VALUES cover the whole database by default.
 
+pub mod active_series;
 pub mod cardinality;
 mod context;
 #[cfg(any(test, feature = "sim"))]
