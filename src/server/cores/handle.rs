@@ -36,6 +36,7 @@ use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
+use super::series_watch::SeriesWatches;
 use super::service_problems::ServiceProblems;
 use super::time_bounds::{Now, TimeBounds};
 
@@ -180,6 +181,10 @@ impl Cores {
 
     pub(crate) fn service_problems(&self) -> &ServiceProblems {
         &self.0.service_problems
+    }
+
+    pub(crate) fn series_watches(&self) -> &SeriesWatches {
+        &self.0.gauges.series_watches
     }
 
     /// Returns the number of connections assigned to each core.

@@ -10,6 +10,7 @@ use super::clock::SharedClock;
 use super::lagging::SharedLags;
 use super::memory::{MemoryShares, Overdrafts};
 use super::message::Message;
+use super::series_watch::SeriesWatches;
 
 /// Nodes that share a slot also end each other's leases, which is safe.
 const REVOCATION_SLOTS: usize = 64;
@@ -28,6 +29,7 @@ pub(super) struct SharedGauges {
     pub queries: SharedAtomics,
     /// Records of replicas that lack an acknowledged write.
     pub lagging_replicas: SharedLags,
+    pub series_watches: SeriesWatches,
     /// A single pool for the whole node.
     pub query_pool: QueryPool,
     pub overdrafts: Overdrafts,
@@ -69,6 +71,7 @@ impl MeshEndpoint {
             schema_revocations: SharedAtomics::new(REVOCATION_SLOTS),
             queries: SharedAtomics::new(cores),
             lagging_replicas: SharedLags::new(cores),
+            series_watches: SeriesWatches::new(cores),
             query_pool: QueryPool::new(cores, memory.queries()),
             overdrafts: Overdrafts::new(cores, &memory),
             clock: SharedClock::new(cores),

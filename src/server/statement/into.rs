@@ -90,7 +90,7 @@ impl PointWriter for IntoWriter<'_> {
             unsigned: true,
             validate_keys: false,
         };
-        let written = self.writer.write_points(&request, &points).await;
+        let written = self.writer.write_results(&request, &points).await;
         written.map(drop).map_err(|error| match error {
             WriteError::Partial { reason, dropped, .. } => QueryError::PartialWrite { reason, dropped },
             WriteError::DatabaseNotFound(_) | WriteError::RetentionPolicyNotFound(_) => {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::data::Version;
+use tidemark_engine::data::{DatabaseId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
 
@@ -10,6 +10,7 @@ use super::{Consistency, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::placement::width::NewGroup;
 use crate::cores::Now;
 use crate::cores::destination::Destination;
+use crate::cores::series_watch::SeriesWatch;
 
 /// The node services that the write path depends on.
 pub trait Backend {
@@ -35,6 +36,14 @@ pub trait Backend {
     async fn record_unconfirmed(&self, _: Vec<Destination>) -> Result<(), WriteError> {
         Ok(())
     }
+
+    /// Returns the node's shared state for a database that has a series limit.
+    fn series_watch(&self, _: DatabaseId) -> Option<Arc<SeriesWatch>> {
+        None
+    }
+
+    /// Waits briefly for this node to list the known series of the database's stopped measurements.
+    async fn wait_for_known_series(&self, _: DatabaseId) {}
 
     /// Creates a shard group. On success, [`metadata`](Self::metadata) includes it.
     async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError>;

@@ -3,8 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tidemark_engine::data::{NodeId, ShardGroupId, Version};
+use tidemark_engine::data::{DatabaseId, NodeId, ShardGroupId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
@@ -12,16 +13,23 @@ use tidemark_meta::{ClusterMeta, Command, MetaError};
 use tidemark_runtime::PlainError;
 
 use super::replicas::LocalReplica;
+use super::series_gate::SeriesGate;
 use super::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::Nodes;
 use crate::cluster::placement::width;
 use crate::cluster::replication::field_types;
 use crate::cores::destination::Destination;
+use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writes};
 
 /// A node that is unreachable for this long gets no shards in new shard groups. The delay is longer than a
 /// typical restart, so that restarts do not affect placement.
 const PLACEMENT_DOWNTIME_MAX_NS: u64 = 30_000_000_000;
+
+/// A write waits for up to a second for the known series of a stop. That is enough to list a few hundred
+/// thousand, and the write holds memory that other databases need.
+const KNOWN_SERIES_POLLS: u32 = 50;
+const KNOWN_SERIES_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -145,6 +153,19 @@ impl Backend for LocalCores {
 
     async fn record_unconfirmed(&self, destinations: Vec<Destination>) -> Result<(), WriteError> {
         unconfirmed_writes::record(&self.cores, destinations).await.ok_or(WriteError::Timeout)
+    }
+
+    fn series_watch(&self, database: DatabaseId) -> Option<Arc<SeriesWatch>> {
+        self.cores.series_watches().get(self.cores.this(), database)
+    }
+
+    async fn wait_for_known_series(&self, database: DatabaseId) {
+        for _ in 0..KNOWN_SERIES_POLLS {
+            if !SeriesGate::current(&self.cores, database).is_some_and(|gate| gate.may_defer()) {
+                return;
+            }
+            self.cores.runtime().sleep(KNOWN_SERIES_POLL_INTERVAL).await;
+        }
     }
 
     async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {

@@ -3,7 +3,7 @@
 //! 1. Look up the retention policy in the cluster metadata. Later steps use its id ([`request`]).
 //! 2. Parse the body with `line_protocol`, yielding to other tasks every 64 KiB.
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
-//!    per shard. Missing shard groups are created.
+//!    per shard. Missing shard groups are created. The [`series_gate`] first applies the series limit.
 //! 4. Compress the batches where that pays, send them to all shard owners concurrently, and wait until they
 //!    are durable.
 //! 5. If points were dropped, report the reason for the first dropped line.
@@ -30,6 +30,7 @@ pub(crate) mod rejects;
 pub(crate) mod replicas;
 mod request;
 pub mod router;
+mod series_gate;
 mod stream_queue;
 pub(crate) mod streaming;
 pub(crate) mod subscription_tap;
@@ -52,6 +53,7 @@ use buffers::BufferPool;
 use forward_path::ForwardPath;
 use observers::Observers;
 use router::Router;
+use series_gate::SeriesGate;
 use stream_queue::StreamQueue;
 pub(crate) use workspace::Body;
 use workspace::{Outgoing, Workspace};
@@ -135,6 +137,11 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         points: &Points,
     ) -> Result<WriteSummary, WriteError> {
+        self.log_trimmed_name(points);
+        self.write(request, Body::Points(points), ForwardPath::default(), &mut false).await
+    }
+
+    fn log_trimmed_name(&self, points: &Points) {
         if let Some(name) = points.trimmed_name()
             && !self.has_logged_trimmed_name.replace(true)
         {
@@ -143,7 +150,17 @@ impl<B: Backend> Writer<B> {
                 "removed trailing backslashes from a name; this message is logged only once"
             );
         }
-        self.write(request, Body::Points(points), ForwardPath::default(), &mut false).await
+    }
+
+    /// Stores the results of a query. No series limit applies, because a continuous query would otherwise
+    /// lose the summaries of series that were accepted.
+    pub(crate) async fn write_results(
+        &self,
+        request: &WriteRequest<'_>,
+        points: &Points,
+    ) -> Result<WriteSummary, WriteError> {
+        self.log_trimmed_name(points);
+        self.write(request, Body::Results(points), ForwardPath::default(), &mut false).await
     }
 
     /// Stores all valid points of a body that has passed through the clusters in `path`. Sets `may_be_stored`
@@ -157,7 +174,7 @@ impl<B: Backend> Writer<B> {
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut work = self.begin(request, body)?;
+        let mut work = self.begin(request, body).await?;
         let sent = self.route_and_send(request, &mut work).await;
         *may_be_stored = work.may_be_stored(&sent);
         self.observers().notify(request, body, path, &work.router).await;
@@ -165,10 +182,20 @@ impl<B: Backend> Writer<B> {
     }
 
     /// Takes buffers for a write, and points their router at its retention policy.
-    fn begin<'b>(&self, request: &WriteRequest<'_>, body: Body<'b>) -> Result<Workspace<'b>, WriteError> {
-        let policy = self.policy(request)?;
+    async fn begin<'b>(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'b>,
+    ) -> Result<Workspace<'b>, WriteError> {
+        let (mut policy, mut gate) = self.policy_and_gate(request)?;
+        gate.take_if(|_| matches!(body, Body::Results(_)));
+        if let Some(outdated) = gate.take_if(|gate| gate.may_defer()) {
+            Box::pin(self.backend.wait_for_known_series(outdated.database())).await;
+            (policy, gate) = self.policy_and_gate(request)?;
+        }
         let mut work = Workspace::new(&self.buffers, request, body);
         work.router.begin(policy, self.backend.now_at(request.now));
+        work.router.gate = gate;
         Ok(work)
     }
 
@@ -218,7 +245,7 @@ impl<B: Backend> Writer<B> {
             .backend
             .may_be_misdirected(request)
             .then(|| request.destinations(&batches, version.timestamp, self.backend.metadata().index));
-        work.record_sending(&batches);
+        work.record_sending(&batches, request.now);
         let results = self.backend.write(batches, consistency).await;
         work.record_results(results, &lines, || self.backend.metadata().nodes.len() > 1)?;
         match unconfirmed {
@@ -276,6 +303,15 @@ impl<B: Backend> Writer<B> {
         let meta = self.backend.metadata();
         let (_, policy) = request.destination(&meta)?;
         Ok(Arc::clone(policy))
+    }
+
+    fn policy_and_gate(
+        &self,
+        request: &WriteRequest<'_>,
+    ) -> Result<(Arc<RetentionPolicyInfo>, Option<Box<SeriesGate>>), WriteError> {
+        let meta = self.backend.metadata();
+        let (database, policy) = request.destination(&meta)?;
+        Ok((Arc::clone(policy), SeriesGate::new(database, |id| self.backend.series_watch(id))))
     }
 
     fn observers(&self) -> Observers<'_, B> {

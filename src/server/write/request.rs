@@ -53,7 +53,7 @@ impl WriteRequest<'_> {
     pub(crate) fn destination<'m>(
         &self,
         meta: &'m ClusterMeta,
-    ) -> Result<(&'m DatabaseInfo, &'m Arc<RetentionPolicyInfo>), WriteError> {
+    ) -> Result<(&'m Arc<DatabaseInfo>, &'m Arc<RetentionPolicyInfo>), WriteError> {
         let database = match self.destination_id {
             Some(id) => meta.database_by_id(id.database),
             None => meta.database(self.database),
@@ -63,7 +63,7 @@ impl WriteRequest<'_> {
             Some(id) => database.policy_by_id(id),
             None => database.retention_policy(self.retention_policy),
         };
-        Ok((database.as_ref(), policy.ok_or_else(|| self.missing_destination(meta))?))
+        Ok((database, policy.ok_or_else(|| self.missing_destination(meta))?))
     }
 
     /// Returns this request with the ids of both its database and its retention policy.

@@ -19,6 +19,7 @@ use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
+use super::series_gate::SeriesGate;
 use super::window::{Violations, WriteWindow};
 use crate::cores::Now;
 
@@ -33,6 +34,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
     window: WriteWindow,
+    /// Set after [`Self::begin`] if a series limit applies.
+    pub(super) gate: Option<Box<SeriesGate>>,
     /// The shard groups seen since the batches were last taken, in order of appearance.
     routes: Vec<GroupRoute>,
     /// Each group's start time and index in `routes`, sorted by start time.
@@ -166,6 +169,7 @@ impl Router {
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: Now) {
         self.window = WriteWindow::new(&policy, now);
         self.policy = Some(policy);
+        self.gate = None;
         self.missing_group_time = None;
         self.skips_points_without_group = false;
         self.clear_batches();
@@ -367,6 +371,9 @@ impl Sink for Router {
         let timestamp = point.timestamp;
         if !self.window.contains(timestamp) {
             self.drops.record_outside(&self.window, point.line, timestamp, point.key);
+            return SinkAction::Continue;
+        }
+        if self.gate.as_mut().is_some_and(|gate| !gate.admit(point)) {
             return SinkAction::Continue;
         }
         let is_current =

@@ -34,7 +34,8 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
 impl<B: Backend> Writer<B> {
     /// Starts a streaming write. Returns `None` if the body must be buffered instead, which is the case if:
     /// - it may be parsed again, for a subscription or to track late writes for a continuous query;
-    /// - the retention policy is unknown; or
+    /// - the retention policy is unknown;
+    /// - it must wait for the known series of a stopped measurement; or
     /// - too many streaming writes are active.
     pub(crate) fn begin_streaming<'w, 'r>(
         &'w self,
@@ -44,10 +45,14 @@ impl<B: Backend> Writer<B> {
             return None;
         }
         let request = request.resolved(&self.backend.metadata()).ok()?;
-        let policy = self.policy(&request).ok()?;
+        let (policy, gate) = self.policy_and_gate(&request).ok()?;
+        if gate.as_ref().is_some_and(|gate| gate.may_defer()) {
+            return None;
+        }
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router, memory } = self.buffers.take();
         router.begin(policy, self.backend.now_at(request.now));
+        router.gate = gate;
         router.has_large_input = true;
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);

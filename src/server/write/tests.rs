@@ -13,6 +13,7 @@ use tidemark_line_protocol::Precision;
 use tidemark_model::FieldType;
 
 use super::*;
+use crate::cores::series_watch::SeriesWatch;
 
 const HOUR: i64 = 3_600_000_000_000;
 const NOW: i64 = 400_000 * HOUR;
@@ -37,6 +38,7 @@ pub(crate) struct FakeBackend {
     yields: Cell<u64>,
     /// The most batches that were sent at once.
     batches_peak: Cell<usize>,
+    watch: RefCell<Option<Arc<SeriesWatch>>>,
 }
 
 /// Returns a database named `db`. Its two policies have the ids that follow `id`.
@@ -72,6 +74,10 @@ pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
 impl Backend for FakeBackend {
     fn metadata(&self) -> Arc<ClusterMeta> {
         self.meta.borrow().clone()
+    }
+
+    fn series_watch(&self, _: DatabaseId) -> Option<Arc<SeriesWatch>> {
+        self.watch.borrow().clone()
     }
 
     async fn create_shard_group(
@@ -179,6 +185,16 @@ impl FakeBackend {
         meta.databases.push(database_info(4, 0));
         meta.last_id = 6;
         *self.meta.borrow_mut() = Arc::new(meta);
+    }
+
+    pub(crate) fn set_series_limit(&self, limit: tidemark_meta::SeriesLimit, watch: SeriesWatch) {
+        let mut meta = self.meta.borrow_mut();
+        Arc::make_mut(&mut Arc::make_mut(&mut meta).databases[0]).series_limit = limit;
+        self.watch.replace(Some(Arc::new(watch)));
+    }
+
+    pub(crate) fn watch(&self) -> Arc<SeriesWatch> {
+        self.watch.borrow().clone().expect("the database has no limit")
     }
 
     /// Drops every database.

@@ -21,6 +21,8 @@ const LARGE_BODY_BYTES: usize = 64 << 10;
 pub(crate) enum Body<'b> {
     Lines(&'b [u8]),
     Points(&'b Points),
+    /// The rows of `SELECT … INTO`, to which no series limit applies.
+    Results(&'b Points),
 }
 
 pub(super) struct Workspace<'b> {
@@ -108,7 +110,10 @@ impl<'b> Workspace<'b> {
         self.memory.set(self.memory.bytes() + (routed.bytes() - before) as u64);
     }
 
-    pub(super) fn record_sending(&mut self, batches: &[RoutedBatch]) {
+    pub(super) fn record_sending(&mut self, batches: &[RoutedBatch], now: i64) {
+        if let Some(gate) = &mut self.router.gate {
+            gate.report(batches.iter().map(|it| (&*it.group, it.write.batch.row_count() as u64)), now);
+        }
         // With several owners, a batch may be stored even if it fails now, because hinted handoff delivers it
         // later.
         self.router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
@@ -140,11 +145,19 @@ impl<'b> Workspace<'b> {
         self.router.may_be_stored || matches!(sent, Err(WriteError::Unavailable(_) | WriteError::Failed(_)))
     }
 
-    /// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors.
+    /// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors. A
+    /// series limit comes before other reasons.
     pub(super) fn into_result(self) -> Result<WriteSummary, WriteError> {
         let (points, drops) = (self.router.points(), &self.router.drops);
+        let written = points.saturating_sub(drops.count);
+        if let Some(gate) = &self.router.gate {
+            gate.check_deferred()?;
+            if let Some((reason, dropped)) = gate.drops() {
+                let (reason, dropped) = (reason.to_owned(), dropped + drops.count);
+                return Err(WriteError::Partial { reason, dropped, written });
+            }
+        }
         if let Some(reason) = drops.reason() {
-            let written = points.saturating_sub(drops.count);
             return Err(WriteError::Partial { reason, dropped: drops.count, written });
         }
         let parse_errors = match self.input {
@@ -173,7 +186,7 @@ impl<'a> Input<'a> {
     pub(super) fn new(body: Body<'a>, request: &WriteRequest<'_>, scratch: Scratch) -> Self {
         match body {
             Body::Lines(lines) => Self::Lines(lines, Box::new(Parser::new(request.options(), scratch))),
-            Body::Points(points) => Self::Points(points, 0, Box::new(scratch)),
+            Body::Points(points) | Body::Results(points) => Self::Points(points, 0, Box::new(scratch)),
         }
     }
 

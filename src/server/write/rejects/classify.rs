@@ -21,6 +21,7 @@ use crate::cluster::replication::field_types::call_peer;
 use crate::cores::{Cores, Now};
 use crate::write::WriteRequest;
 use crate::write::router::format_drop_reason;
+use crate::write::series_gate::{SeriesGate, Verdict};
 use crate::write::window::WriteWindow;
 
 /// Limit on the lines reported per body. More would add little information.
@@ -134,13 +135,14 @@ async fn check_lines(
     mut visit: impl FnMut(RejectedLine, Cause) -> ControlFlow<()>,
 ) {
     let (meta, now) = (cores.view().current(), cores.now_at(request.now));
-    let Ok((_, policy)) = request.destination(&meta) else { return };
+    let Ok((database, policy)) = request.destination(&meta) else { return };
+    let gate = SeriesGate::current(cores, database.id);
     let limits = Limits { fields_max: limits.fields_max, ..Limits::default() };
     let mut parser = Parser::new(request.options(), Scratch::new(limits));
     let (mut lines_read, mut retained_bytes) = (0, 0);
     loop {
         let start = parser.consumed();
-        let mut validator = LineValidator::new(policy, now);
+        let mut validator = LineValidator::new(policy, gate.as_deref(), now);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut validator, 1);
         let error = parser.take_reason();
@@ -179,13 +181,14 @@ pub(crate) async fn find_rejected_points(
     points: &Points,
 ) -> Vec<RejectedLine> {
     let (meta, now) = (cores.view().current(), cores.now_at(request.now));
-    let Ok((_, policy)) = request.destination(&meta) else {
+    let Ok((database, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
+    let gate = SeriesGate::current(cores, database.id);
     let mut types = FieldTypeCache { cores, nodes, definitions: HashMap::new(), bytes: 0 };
     let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
-        let mut line = LineValidator::new(policy, now);
+        let mut line = LineValidator::new(policy, gate.as_deref(), now);
         points.step(&mut { at }, &mut line, 1);
         if let Some(reason) = line.rejection_reason(Some(&mut types)).await {
             let line = RejectedLine::new(at, &points.line(at), reason);
@@ -213,6 +216,7 @@ fn describe_line(at: usize, line: &[u8], reason: String) -> RejectedLine {
 /// A sink that validates a single line.
 struct LineValidator<'p> {
     policy: &'p RetentionPolicyInfo,
+    gate: Option<&'p SeriesGate>,
     window: WriteWindow,
     rejection: Option<String>,
     /// The line's shard group, measurement and fields, to be checked for type conflicts. `None` if the line
@@ -221,8 +225,8 @@ struct LineValidator<'p> {
 }
 
 impl<'p> LineValidator<'p> {
-    fn new(policy: &'p RetentionPolicyInfo, now: Now) -> Self {
-        Self { policy, window: WriteWindow::new(policy, now), rejection: None, fields: None }
+    fn new(policy: &'p RetentionPolicyInfo, gate: Option<&'p SeriesGate>, now: Now) -> Self {
+        Self { policy, gate, window: WriteWindow::new(policy, now), rejection: None, fields: None }
     }
 
     /// Returns the reason if the line was rejected.
@@ -250,6 +254,10 @@ impl Sink for LineValidator<'_> {
     fn point(&mut self, point: &Point<'_>) -> SinkAction {
         if !self.window.contains(point.timestamp) {
             self.rejection = Some(self.window.reason(point.timestamp).to_owned());
+        } else if let Some(gate) = self.gate
+            && let Verdict::Drop(stop) = gate.verdict(point)
+        {
+            self.rejection = Some(gate.describe(stop));
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
             self.fields =
                 Some((group.clone(), point.layout.measurement.clone(), point.layout.fields.clone()));

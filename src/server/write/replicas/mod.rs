@@ -45,7 +45,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_engine::data::{DatabaseId, NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
@@ -55,6 +55,7 @@ use super::{Backend, Consistency, LocalCores, NewGroup, RoutedBatch, WriteError,
 use crate::cluster::Nodes;
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cores::destination::Destination;
+use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 pub(crate) use credits::SendCredits;
 pub(crate) use retry_filter::RetryFilter;
@@ -305,6 +306,14 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
 
     async fn record_unconfirmed(&self, destinations: Vec<Destination>) -> Result<(), WriteError> {
         self.local.record_unconfirmed(destinations).await
+    }
+
+    fn series_watch(&self, database: DatabaseId) -> Option<Arc<SeriesWatch>> {
+        self.local.series_watch(database)
+    }
+
+    async fn wait_for_known_series(&self, database: DatabaseId) {
+        self.local.wait_for_known_series(database).await;
     }
 
     async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {
