@@ -39,6 +39,8 @@ tests:
         values: 1x90
       - series: tidemark_problems{job="tidemark",instance="other",kind="node_unreachable",severity="warning"}
         values: 1x90
+      - series: tidemark_problems{job="tidemark",instance="bad",kind="series_limit",severity="warning"}
+        values: 1x90
     alert_rule_test:
       - alertname: TidemarkDegraded
         eval_time: 1h
@@ -46,6 +48,12 @@ tests:
           - exp_labels: {job: tidemark, kind: node_unreachable, severity: ticket}
             exp_annotations:
               summary: The cluster has the problem node_unreachable. See SHOW PROBLEMS.
+      - alertname: TidemarkSeriesLimit
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: tidemark, kind: series_limit, severity: ticket}
+            exp_annotations:
+              summary: A series limit needs attention. See SHOW PROBLEMS and SHOW SERIES LIMITS.
 
   - interval: 1m
     input_series:

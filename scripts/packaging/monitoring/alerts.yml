@@ -18,11 +18,18 @@ groups:
           summary: The cluster has the problem {{ $labels.kind }}. See SHOW PROBLEMS.
 
       - alert: TidemarkDegraded
-        expr: max without (instance, severity) (tidemark_problems{severity="warning"}) > 0
+        expr: max without (instance, severity) (tidemark_problems{severity="warning",kind!="series_limit"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: The cluster has the problem {{ $labels.kind }}. See SHOW PROBLEMS.
+
+      - alert: TidemarkSeriesLimit
+        expr: max without (instance, severity) (tidemark_problems{kind="series_limit"}) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A series limit needs attention. See SHOW PROBLEMS and SHOW SERIES LIMITS.
 
       - alert: TidemarkServerErrors
         expr: sum without (core) (increase(tidemark_server_errors_total[5m])) > 0

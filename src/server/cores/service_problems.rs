@@ -10,6 +10,7 @@ use std::rc::{Rc, Weak};
 pub enum ServiceProblem {
     SubscriptionDropping,
     ContinuousQueryFailing,
+    SeriesLimit,
 }
 
 /// Keeps a problem listed until it is dropped.

@@ -82,6 +82,9 @@ kinds! {
         "find it with SHOW STATS FOR 'subscriber' and the log of that node, and resend the points";
     ContinuousQueryFailing = "continuous_query_failing", Warning, "a continuous query is failing",
         "SHOW DIAGNOSTICS FOR 'continuous_queries' has the query and its error";
+    SeriesLimit = "series_limit", Warning, "a series limit needs attention",
+        "SHOW SERIES LIMITS names the measurement and tag; fix the sender, and drop the series or raise the \
+         limit";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
 }
@@ -91,6 +94,7 @@ impl From<ServiceProblem> for Kind {
         match problem {
             ServiceProblem::SubscriptionDropping => Self::SubscriptionDropping,
             ServiceProblem::ContinuousQueryFailing => Self::ContinuousQueryFailing,
+            ServiceProblem::SeriesLimit => Self::SeriesLimit,
         }
     }
 }
@@ -104,8 +108,13 @@ impl Kind {
     /// what was lost. A corrupt replica that others can repair also makes its shard under-replicated. The
     /// problem of a service does not affect replication.
     pub(crate) fn is_worth_waiting_for(problem: &Problem) -> bool {
-        let others =
-            [Self::DataLoss, Self::Corruption, Self::SubscriptionDropping, Self::ContinuousQueryFailing];
+        let others = [
+            Self::DataLoss,
+            Self::Corruption,
+            Self::SubscriptionDropping,
+            Self::ContinuousQueryFailing,
+            Self::SeriesLimit,
+        ];
         !others.iter().any(|kind| kind.matches(problem))
     }
 

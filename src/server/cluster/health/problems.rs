@@ -46,6 +46,7 @@ pub(crate) async fn assess(overview: &Overview, monitor_database: &str) -> Asses
     let mut problems = of_nodes(overview);
     problems.extend(of_shards);
     problems.extend(of_losses(&overview.meta));
+    problems.extend(of_series_limits(&overview.meta));
     problems.extend(of_services(overview));
     problems.sort_by_key(|problem| problem.severity);
     Assessment { problems, shards }
@@ -77,6 +78,23 @@ pub(crate) fn of_nodes(overview: &Overview) -> Vec<Problem> {
 fn of_services(overview: &Overview) -> impl Iterator<Item = Problem> {
     overview.reports.iter().flat_map(move |(node, report)| {
         report.service_problems().iter().map(move |fault| of_fault(&overview.meta, *node, fault))
+    })
+}
+
+/// Reports the databases with stops. The last shard group of each policy stands for the database.
+fn of_series_limits(meta: &ClusterMeta) -> Option<Problem> {
+    let (mut count, mut ranges) = (0, Ranges::default());
+    for database in meta.databases.iter().filter(|database| !database.series_limit.stops.is_empty()) {
+        count += 1;
+        for policy in &database.retention_policies {
+            if let Some(group) = policy.shard_groups.live_until(i64::MAX).next() {
+                ranges.add(&database.name, &policy.name, group.range());
+            }
+        }
+    }
+    (count > 0).then(|| {
+        let cause = format!("a series limit is dropping new series in {}", counted(count, "database"));
+        ranges.attach_to(Kind::SeriesLimit.problem(Vec::new(), cause))
     })
 }
 
