@@ -68,6 +68,7 @@ counters! {
     points_written_ok: "points accepted by /write",
     points_written_dropped: "points rejected in partial writes to /write",
     points_written_fail: "write requests (not points) that failed entirely, excluding timeouts",
+    series_limit_dropped_points: "points of new series that were dropped because of a series limit",
     writes_throttled: "writes rejected because too many were queued",
     bodies_refused: "requests rejected because the pool for request bodies was full",
     write_timeouts: "writes that timed out waiting for a shard owner",

@@ -34,6 +34,8 @@ pub(crate) struct MemoryShares {
     /// The number of statements with statistics, at up to 6 KiB each.
     pub statements: usize,
     pub rejects: u64,
+    /// The core's part of the node's filters for measurements that a series limit has stopped.
+    pub known_series: u64,
 
     /// Requests from other nodes.
     pub rpc_requests: u64,
@@ -86,6 +88,7 @@ impl MemoryShares {
             // The largest entry has 1 MiB.
             schema_cache: (bytes / 48).min(4 * MIB),
             rejects: (bytes / 64).min(4 * MIB),
+            known_series: bytes / 32,
             statements: (2 * (bytes / MIB)).min(500) as usize,
             rpc_requests: bytes / 8,
             meta_snapshot: bytes / 4,

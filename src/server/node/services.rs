@@ -30,7 +30,7 @@ use crate::http::{HttpDependencies, RequestPools};
 use crate::service::continuous_query::{self, Request};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
-use crate::service::{monitor, precreate, retention};
+use crate::service::{monitor, precreate, retention, series_limit};
 use crate::statement::executor::Executor;
 use crate::write::replicas::{PeerContext, RetryFilter, SendCredits, Streams};
 use crate::write::{WriteBackend, Writer};
@@ -173,7 +173,7 @@ impl Services {
         Some(sender)
     }
 
-    /// Starts retention enforcement, shard precreation and monitoring. Called only on core 0.
+    /// Starts retention enforcement, series limits, shard precreation and monitoring. Called only on core 0.
     pub(crate) fn start_periodic_tasks(&self) {
         let (cores, config) = (&self.cores, &self.config);
         let runtime = cores.runtime();
@@ -183,6 +183,7 @@ impl Services {
                 retention::run(cores.clone(), config.retention.check_interval.std()),
             );
         }
+        runtime.spawn(Priority::Control, series_limit::run(cores.clone(), self.executor.fan_out().clone()));
         runtime.spawn(Priority::Background, single_replica::log_warnings(cores.view().clone()));
         let (nodes, database) = (self.executor.nodes().cloned(), config.monitor.store_database.clone());
         let assessments =

@@ -7,4 +7,5 @@ pub(crate) mod monitor;
 pub(crate) mod precreate;
 pub(crate) mod rejects;
 pub(crate) mod retention;
+pub(crate) mod series_limit;
 pub(crate) mod subscriber;
