@@ -4,6 +4,7 @@ mod alerts;
 mod continuous_query;
 mod failing_queries;
 mod redelivery;
+mod series_limit;
 mod statistics;
 mod subscription;
 mod subscription_failures;
