@@ -110,6 +110,9 @@ fn print_config(args: &ConfigArgs) -> Result<(), PlainError> {
     if !ignored.is_empty() {
         errln!("these settings have no effect in Tidemark: {}", ignored.join(", "));
     }
+    if let Some(advice) = EffectiveConfig::advice_for_ignored(&ignored) {
+        errln!("{advice}");
+    }
     out!("{}", effective.to_text(if args.show_secrets { Secrets::Show } else { Secrets::Redact }));
     Ok(())
 }

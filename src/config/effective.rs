@@ -126,6 +126,15 @@ impl EffectiveConfig {
         names
     }
 
+    /// Returns what to use in place of these [ignored keys](Self::ignored_keys), if there is something.
+    pub fn advice_for_ignored(keys: &[String]) -> Option<&'static str> {
+        let limits_series =
+            |key: &String| key == "data.max-series-per-database" || key == "data.max-values-per-tag";
+        keys.iter()
+            .any(limits_series)
+            .then_some("to limit series, use ALTER DATABASE <name> SERIES LIMIT <n>")
+    }
+
     /// Returns a warning for each unknown `TIDEMARK_` variable of this process. They are not errors, because
     /// the environment also belongs to other programs.
     pub fn variable_warnings(&self) -> Vec<String> {

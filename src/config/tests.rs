@@ -237,6 +237,9 @@ fn legacy_keys_are_accepted_and_reported_if_set() {
         EffectiveConfig::from_text(MINIMAL, variable).unwrap().ignored_keys(),
         ["data.max-values-per-tag"]
     );
+    let advice = |key: &str| EffectiveConfig::advice_for_ignored(&ignored(&format!("{MINIMAL}{key} = 7")));
+    assert!(advice("max-series-per-database").is_some_and(|advice| advice.contains("SERIES LIMIT")));
+    assert_eq!(advice("max-concurrent-deletes"), None);
 }
 
 #[test]

@@ -113,6 +113,7 @@ pub fn run(options: &RunOptions) -> Result<(), PlainError> {
     if !ignored_keys.is_empty() {
         tracing::warn!(
             keys = ignored_keys.join(", "),
+            advice = EffectiveConfig::advice_for_ignored(&ignored_keys),
             "ignoring configuration keys that have no effect in Tidemark"
         );
     }
