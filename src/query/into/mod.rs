@@ -369,6 +369,16 @@ mod tests {
     }
 
     #[test]
+    fn corrected_quotient_stays_an_integer_where_its_field_is_one() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "m n=5i 1\nm n=7i 604800000000000\nk r=0i 0");
+        let query = "max(r) AS r INTO k FROM (SELECT n / 2 AS r FROM m WHERE n IS NOT NULL) WHERE time < 2w \
+                     GROUP BY time(1w)";
+        assert_eq!(written(&source, query, None), "k r=Integer(2) 0|k r=3.5) 604800000000000");
+    }
+
+    #[test]
     fn renaming_fails_rather_than_lose_a_value() {
         let mut source = MemorySource::default();
         source.create_database("db");
