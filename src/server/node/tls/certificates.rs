@@ -9,6 +9,7 @@ use tidemark_config::Config;
 use tidemark_runtime::PlainError;
 
 use super::TlsPolicy;
+use super::pem::ConfiguredFile;
 
 /// A listener's TLS configuration, or `None` if it does not use TLS.
 type Tls = Option<Arc<rustls::ServerConfig>>;
@@ -26,28 +27,20 @@ pub(crate) struct Certificates {
 impl Certificates {
     pub(crate) fn read(config: &Config) -> Result<Self, PlainError> {
         let (policy, http) = (TlsPolicy::new(&config.tls)?, &config.http);
-        let read = |is_enabled: bool, name: &str, certificate: &Path, key: &Path| {
-            is_enabled.then(|| policy.server(name, certificate, key)).transpose()
+        let read = |is_enabled: bool, prefix: &str, certificate: &Path, key: &Path| {
+            let certificate = ConfiguredFile { setting: &format!("{prefix}certificate"), path: certificate };
+            let key = ConfiguredFile { setting: &format!("{prefix}private-key"), path: key };
+            is_enabled.then(|| policy.server(certificate, key)).transpose()
         };
-        let http = read(
-            http.https_enabled,
-            "http.https-certificate",
-            &http.https_certificate,
-            &http.https_private_key,
-        )?;
+        let http = read(http.https_enabled, "http.https-", &http.https_certificate, &http.https_private_key)?;
         let (mut tcp, mut opentsdb) = (Vec::new(), Vec::new());
         for section in &config.tcp {
             let is_enabled = section.enabled && section.tls_enabled;
-            tcp.push(read(is_enabled, "tcp.certificate", &section.certificate, &section.private_key)?);
+            tcp.push(read(is_enabled, "tcp.", &section.certificate, &section.private_key)?);
         }
         for section in &config.opentsdb {
             let is_enabled = section.enabled && section.tls_enabled;
-            opentsdb.push(read(
-                is_enabled,
-                "opentsdb.certificate",
-                &section.certificate,
-                &section.private_key,
-            )?);
+            opentsdb.push(read(is_enabled, "opentsdb.", &section.certificate, &section.private_key)?);
         }
         Ok(Self { http, tcp, opentsdb })
     }

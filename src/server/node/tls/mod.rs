@@ -14,6 +14,8 @@ use tidemark_config::{Config, Tls};
 use tidemark_runtime::{ErrorContext, PlainError};
 use tidemark_trust::Trust;
 
+use pem::ConfiguredFile;
+
 /// The validated `[tls]` settings.
 struct TlsPolicy {
     provider: Arc<CryptoProvider>,
@@ -85,21 +87,18 @@ impl TlsPolicy {
         Ok(trust.configure(builder))
     }
 
-    /// Builds a server configuration. If `key` is empty, the key is read from the certificate file. `name` is
-    /// the configuration key to cite in errors.
+    /// Builds a server configuration. If the path of `key` is empty, the certificate file holds the key.
     fn server(
         &self,
-        name: &str,
-        certificate: &Path,
-        key: &Path,
+        certificate: ConfiguredFile<'_>,
+        key: ConfiguredFile<'_>,
     ) -> Result<Arc<rustls::ServerConfig>, PlainError> {
-        let identity = pem::read(&self.provider, certificate, key);
-        let identity = identity.context(name)?;
+        let identity = pem::read(&self.provider, certificate, key)?;
         rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
             .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(identity)))
             .map(Arc::new)
-            .context(format_args!("failed to configure TLS with certificate {}", certificate.display()))
+            .context(format_args!("failed to configure TLS with certificate {}", certificate.path.display()))
     }
 }
 

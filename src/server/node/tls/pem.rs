@@ -11,27 +11,36 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tidemark_runtime::{ErrorContext, PlainError};
 
-/// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
+/// A file, and the configuration key that names it.
+#[derive(Clone, Copy)]
+pub(crate) struct ConfiguredFile<'a> {
+    pub setting: &'a str,
+    pub path: &'a Path,
+}
+
+/// Loads a certificate chain and its key. If the path of `key` is empty, the key is read from the certificate
+/// file. An error starts with the setting of the file that caused it.
 pub(crate) fn read(
     provider: &CryptoProvider,
-    certificate: &Path,
-    key: &Path,
+    certificate: ConfiguredFile<'_>,
+    key: ConfiguredFile<'_>,
 ) -> Result<SingleCertAndKey, PlainError> {
-    let key = if key.as_os_str().is_empty() { certificate } else { key };
-    let chain = certificates(certificate)?;
-    let private = private_key(key)?;
-    let with_path = |message: &str| format!("{}: {message}", key.display());
+    let key = if key.path.as_os_str().is_empty() { certificate } else { key };
+    let invalid = |file: ConfiguredFile<'_>, cause: &str| {
+        PlainError::from(format!("{}: {}: {cause}", file.setting, file.path.display()))
+    };
+    let chain = certificates(certificate.path).context(certificate.setting)?;
+    let private = private_key(key.path).context(key.setting)?;
     let key = provider.key_provider.load_private_key(private).map_err(|_| {
-        with_path(
+        invalid(
+            key,
             "unsupported private key; use RSA (2048, 3072 or 4096 bits), ECDSA (P-256, P-384) or Ed25519",
         )
     })?;
     // Compare the keys here, because rustls's own check rejects X.509 v1 certificates that clients accept.
     let public = key.public_key();
     if public.is_some_and(|public| !contains(&chain[0], &public)) {
-        return Err(
-            format!("{}: the certificate does not match the private key", certificate.display()).into()
-        );
+        return Err(invalid(certificate, "the certificate does not match the private key"));
     }
     Ok(CertifiedKey::new(chain, key).into())
 }
@@ -130,12 +139,22 @@ VA==
         fs::write(&certificate_path, certificate).unwrap();
         fs::write(&key_path, key).unwrap();
         let key_path = if key.is_empty() { Path::new("") } else { &key_path };
-        let actual = read(&rustls::crypto::ring::default_provider(), &certificate_path, key_path);
+        let certificate = ConfiguredFile { setting: "tls-certificate", path: &certificate_path };
+        let key = ConfiguredFile { setting: "tls-key", path: key_path };
+        let actual = read(&rustls::crypto::ring::default_provider(), certificate, key);
         match (actual, expected) {
             (Ok(_), Ok(())) => {}
             (Err(error), Err(expected)) => assert!(error.to_string().contains(expected), "{error}"),
             (actual, expected) => panic!("got error {:?}, expected {expected:?}", actual.err()),
         }
+    }
+
+    #[test]
+    fn error_names_the_setting_of_the_faulty_file() {
+        check(KEY, KEY, Err("tls-certificate: "));
+        check(VERSION_1, "", Err("tls-certificate: "));
+        check(VERSION_1, ENCRYPTED, Err("tls-key: "));
+        check(VERSION_1, OTHER_KEY, Err("tls-key: "));
     }
 
     #[test]
