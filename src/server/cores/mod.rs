@@ -59,8 +59,8 @@ pub use replica_check::ReplicaCheck;
 pub use report::{CoreReport, ReportRequest};
 pub use request::{
     ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,
-    LatePointsReport, LatePointsWatch, NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats,
-    Warning,
+    LatePointsReport, LatePointsWatch, NodeHistory, QueryInfo, StatementCost, StatementExample,
+    StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch, batch_bytes};

@@ -212,22 +212,40 @@ pub struct TaggedStats {
     pub values: Vec<(&'static str, u64)>,
 }
 
-/// The accumulated cost of one normalized statement since startup.
+/// The accumulated cost of one normalized statement.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StatementStats {
     /// The statement without its literals.
     pub text: String,
     pub database: String,
+    pub since_startup: StatementCost,
+    /// The runs of the last 50 to 60 minutes.
+    pub last_hour: StatementCost,
+    /// When the last run finished, in milliseconds since the Unix epoch.
+    pub last_ms: i64,
+    /// The slowest run among those whose full text may be stored.
+    pub example: Option<StatementExample>,
+}
+
+/// The cost of some runs of a statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StatementCost {
     pub calls: u64,
     pub errors: u64,
     pub total_ns: u64,
     pub longest_ns: u64,
     /// The highest peak memory use of any run.
     pub memory_bytes: u64,
-    /// When the last run finished, in milliseconds since the Unix epoch.
-    pub last_ms: i64,
-    /// The slowest run among those whose full text may be stored.
-    pub example: Option<StatementExample>,
+}
+
+impl StatementCost {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.calls += other.calls;
+        self.errors += other.errors;
+        self.total_ns += other.total_ns;
+        self.longest_ns = self.longest_ns.max(other.longest_ns);
+        self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
+    }
 }
 
 /// One run of a statement, with its literals.

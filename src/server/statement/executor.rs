@@ -242,7 +242,7 @@ impl Executor {
 
     /// Returns the statistics of the statements that this core coordinated.
     pub(crate) fn statistics(&self) -> Vec<StatementStats> {
-        self.0.statistics.list()
+        self.0.statistics.list(self.0.cores.runtime().wall_ns() / 1_000_000)
     }
 
     /// Returns the collector of node reports for the console.

@@ -11,18 +11,18 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, NodeInfo};
 
 use super::cluster_queries::{NodeRequest, display_address, local_queries};
-use super::statistics::merged;
+use super::statistics::{merged, most_expensive};
 use crate::cluster::health::faults::{self, Fault};
 use crate::cluster::health::names::node_name;
 use crate::cluster::{NodeState, RpcMethod};
-use crate::cores::Cores;
+use crate::cores::{Cores, StatementCost};
 use crate::read::remote::Peers;
 use crate::stats::{self, history};
 
 /// A node that does not respond within this time is shown as unreachable.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum statements in a node's report. Only the most expensive ones are of interest.
+/// Maximum statements per time range in a node's report. Only the most expensive ones are of interest.
 const REPORTED_STATEMENTS_MAX: usize = 200;
 
 /// The kind of report to produce.
@@ -94,15 +94,24 @@ async fn statements(cores: &Cores) -> Value {
     let requests =
         (0..cores.count()).map(|core| async move { cores.statement_stats(core).await.unwrap_or_default() });
     let merged_stats = merged(join_all(requests.collect()).await.into_iter().flatten());
-    let entries = merged_stats.into_iter().take(REPORTED_STATEMENTS_MAX).map(|stats| {
-        let example = stats.example.map(|one| json!({ "q": one.text, "rp": one.retention_policy }));
-        json!({
-            "text": stats.text, "database": stats.database, "calls": stats.calls, "errors": stats.errors,
-            "total_ns": stats.total_ns, "longest_ns": stats.longest_ns, "memory": stats.memory_bytes,
-            "last": stats.last_ms, "example": example,
-        })
+    let entries = most_expensive(merged_stats, REPORTED_STATEMENTS_MAX).into_iter().map(|stats| {
+        let mut entry = cost_json(&stats.since_startup);
+        entry["hour"] = json!((stats.last_hour.calls > 0).then(|| cost_json(&stats.last_hour)));
+        entry["example"] =
+            json!(stats.example.map(|one| json!({ "q": one.text, "rp": one.retention_policy })));
+        entry["text"] = stats.text.into();
+        entry["database"] = stats.database.into();
+        entry["last"] = stats.last_ms.into();
+        entry
     });
     entries.collect()
+}
+
+fn cost_json(cost: &StatementCost) -> Value {
+    json!({
+        "calls": cost.calls, "errors": cost.errors, "total_ns": cost.total_ns, "longest_ns": cost.longest_ns,
+        "memory": cost.memory_bytes,
+    })
 }
 
 async fn queries(cores: &Cores) -> Value {

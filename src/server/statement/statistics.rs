@@ -1,21 +1,65 @@
-//! Per-core statement statistics since startup. Statements are grouped by database and by their text with
-//! literals replaced by `?`.
+//! Per-core statement statistics, since startup and for the last hour. Statements are grouped by database
+//! and by their text with literals replaced by `?`.
 
 use std::cell::RefCell;
 
 use hashbrown::HashMap;
 use tidemark_influxql::{bounded_name, without_literals};
 
-use crate::cores::{StatementExample, StatementStats};
+use crate::cores::{StatementCost, StatementExample, StatementStats};
 
 /// Maximum length of the example statement stored with an entry.
 const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
+/// The last hour consists of the current period and the five before it.
+const PERIODS: usize = 6;
+const PERIOD_MS: i64 = 3_600_000 / PERIODS as i64;
+
 pub(crate) struct Statistics {
-    /// The entry with the lowest total time is evicted first, so expensive statements remain.
+    /// Entries that did not run in the last hour are evicted first, and the cheapest before the others.
     entries_max: usize,
     /// Keyed by database and statement text.
-    entries: RefCell<HashMap<(String, String), StatementStats>>,
+    entries: RefCell<HashMap<(String, String), Entry>>,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// Its `last_hour` is not maintained.
+    stats: StatementStats,
+    /// A ring of periods, each with its number since the Unix epoch.
+    periods: [(i64, StatementCost); PERIODS],
+}
+
+fn is_in_last_hour(period: i64, now_ms: i64) -> bool {
+    (0..PERIODS as i64).contains(&(now_ms / PERIOD_MS - period))
+}
+
+impl Entry {
+    fn add(&mut self, execution: &Execution) {
+        let cost = StatementCost {
+            calls: 1,
+            errors: u64::from(execution.is_failed),
+            total_ns: execution.duration_ns,
+            longest_ns: execution.duration_ns,
+            memory_bytes: execution.memory_bytes,
+        };
+        self.stats.since_startup.add(&cost);
+        self.stats.last_ms = self.stats.last_ms.max(execution.ended_ms);
+        let period = execution.ended_ms / PERIOD_MS;
+        let slot = &mut self.periods[period.rem_euclid(PERIODS as i64) as usize];
+        if slot.0 != period {
+            *slot = (period, StatementCost::default());
+        }
+        slot.1.add(&cost);
+    }
+
+    fn stats_at(&self, now_ms: i64) -> StatementStats {
+        let mut stats = self.stats.clone();
+        for (_, cost) in self.periods.iter().filter(|(period, _)| is_in_last_hour(*period, now_ms)) {
+            stats.last_hour.add(cost);
+        }
+        stats
+    }
 }
 
 /// The cost and outcome of one statement execution.
@@ -47,20 +91,18 @@ impl Statistics {
         let mut entries = self.entries.borrow_mut();
         let key = (bounded_name(database).to_owned(), without_literals(text));
         if entries.len() >= self.entries_max && !entries.contains_key(&key) {
-            let cheapest = entries.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
-            cheapest.and_then(|key| entries.remove(&key));
+            let evicted = entries.iter().min_by_key(|(_, Entry { stats, .. })| {
+                (is_in_last_hour(stats.last_ms / PERIOD_MS, execution.ended_ms), stats.since_startup.total_ns)
+            });
+            let evicted = evicted.map(|(key, _)| key.clone());
+            evicted.and_then(|key| entries.remove(&key));
         }
-        let stats = entries.entry(key).or_insert_with_key(|(database, text)| StatementStats {
-            database: database.clone(),
-            text: text.clone(),
-            ..StatementStats::default()
+        let entry = entries.entry(key).or_insert_with_key(|(database, text)| Entry {
+            stats: StatementStats { database: database.clone(), text: text.clone(), ..Default::default() },
+            ..Entry::default()
         });
-        stats.calls += 1;
-        stats.errors += u64::from(execution.is_failed);
-        stats.total_ns += execution.duration_ns;
-        stats.longest_ns = stats.longest_ns.max(execution.duration_ns);
-        stats.memory_bytes = stats.memory_bytes.max(execution.memory_bytes);
-        stats.last_ms = stats.last_ms.max(execution.ended_ms);
+        entry.add(execution);
+        let stats = &mut entry.stats;
         if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < execution.duration_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
@@ -70,8 +112,8 @@ impl Statistics {
         }
     }
 
-    pub(crate) fn list(&self) -> Vec<StatementStats> {
-        self.entries.borrow().values().cloned().collect()
+    pub(crate) fn list(&self, now_ms: i64) -> Vec<StatementStats> {
+        self.entries.borrow().values().map(|entry| entry.stats_at(now_ms)).collect()
     }
 }
 
@@ -83,11 +125,8 @@ pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<
             hashbrown::hash_map::Entry::Vacant(entry) => _ = entry.insert(stats),
             hashbrown::hash_map::Entry::Occupied(mut entry) => {
                 let sum = entry.get_mut();
-                sum.calls += stats.calls;
-                sum.errors += stats.errors;
-                sum.total_ns += stats.total_ns;
-                sum.longest_ns = sum.longest_ns.max(stats.longest_ns);
-                sum.memory_bytes = sum.memory_bytes.max(stats.memory_bytes);
+                sum.since_startup.add(&stats.since_startup);
+                sum.last_hour.add(&stats.last_hour);
                 sum.last_ms = sum.last_ms.max(stats.last_ms);
                 sum.example = sum
                     .example
@@ -99,8 +138,21 @@ pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<
         }
     }
     let mut totals: Vec<_> = totals.into_values().collect();
-    totals.sort_by(|a, b| b.total_ns.cmp(&a.total_ns).then_with(|| a.text.cmp(&b.text)));
+    totals.sort_by(|a, b| {
+        b.since_startup.total_ns.cmp(&a.since_startup.total_ns).then_with(|| a.text.cmp(&b.text))
+    });
     totals
+}
+
+/// Keeps the first `count` of [`merged`] statistics, and the `count` most expensive ones of the last hour.
+pub(crate) fn most_expensive(sorted: Vec<StatementStats>, count: usize) -> Vec<StatementStats> {
+    let mut recent: Vec<usize> = (0..sorted.len()).filter(|at| sorted[*at].last_hour.calls > 0).collect();
+    recent.sort_by_key(|at| std::cmp::Reverse(sorted[*at].last_hour.total_ns));
+    recent.truncate(count);
+    recent.sort_unstable();
+    let kept =
+        sorted.into_iter().enumerate().filter(|(at, _)| *at < count || recent.binary_search(at).is_ok());
+    kept.map(|(_, stats)| stats).collect()
 }
 
 #[cfg(test)]
@@ -131,15 +183,13 @@ mod tests {
         ] {
             statistics.record("db", text, &run, || Some(text.to_owned()));
         }
-        let totals = merged(core_0.list().into_iter().chain(core_1.list()));
+        let totals = merged(core_0.list(1_000).into_iter().chain(core_1.list(1_000)));
+        let cost = StatementCost { calls: 3, errors: 1, total_ns: 60, longest_ns: 30, memory_bytes: 60 };
         let expected = StatementStats {
             text: "SELECT v FROM m WHERE host = ? AND time > now() - ?".into(),
             database: "db".into(),
-            calls: 3,
-            errors: 1,
-            total_ns: 60,
-            longest_ns: 30,
-            memory_bytes: 60,
+            since_startup: cost,
+            last_hour: cost,
             last_ms: 30,
             example: Some(StatementExample {
                 text: slowest.into(),
@@ -155,8 +205,43 @@ mod tests {
         let (statistics, long) = (Statistics::new(STATEMENTS_MAX), "x".repeat(100_000));
         let run = Execution { retention_policy: &long, ..run(1, true) };
         statistics.record(&long, "SHOW USERS", &run, || Some("SHOW USERS".to_owned()));
-        let stats = statistics.list().remove(0);
+        let stats = statistics.list(1_000).remove(0);
         assert_eq!((stats.database.len(), stats.example.unwrap().retention_policy.len()), (256, 256));
+    }
+
+    fn record_at(statistics: &Statistics, text: &str, duration_ns: u64, minute: i64) {
+        statistics.record(
+            "",
+            text,
+            &Execution { ended_ms: minute * 60_000, ..run(duration_ns, false) },
+            || None,
+        );
+    }
+
+    #[test]
+    fn last_hour_omits_older_runs() {
+        let statistics = Statistics::new(STATEMENTS_MAX);
+        for (duration_ns, minute) in [(100, 5), (10, 25), (1, 65)] {
+            record_at(&statistics, "SHOW USERS", duration_ns, minute);
+        }
+        let totals = |minute: i64| {
+            let stats = statistics.list(minute * 60_000).remove(0);
+            (stats.since_startup.total_ns, stats.last_hour.total_ns)
+        };
+        assert_eq!([65, 80, 120].map(totals), [(111, 11), (111, 1), (111, 0)]);
+    }
+
+    #[test]
+    fn recent_statements_are_kept_and_reported_beside_expensive_old_ones() {
+        let statistics = Statistics::new(3);
+        for (text, duration_ns, minute) in [("a", 100, 0), ("b", 90, 0), ("c", 1, 70), ("d", 2, 70)] {
+            record_at(&statistics, text, duration_ns, minute);
+        }
+        let texts = |count| {
+            let kept = most_expensive(merged(statistics.list(70 * 60_000)), count);
+            kept.into_iter().map(|stats| stats.text).collect::<String>()
+        };
+        assert_eq!([1, 3].map(texts), ["ad", "adc"]);
     }
 
     #[test]
@@ -165,7 +250,7 @@ mod tests {
         for at in 0..STATEMENTS_MAX as u64 + 10 {
             statistics.record("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
         }
-        let totals = merged(statistics.list());
-        assert_eq!((totals.len(), totals[0].total_ns), (STATEMENTS_MAX, 1_000));
+        let totals = merged(statistics.list(1_000));
+        assert_eq!((totals.len(), totals[0].since_startup.total_ns), (STATEMENTS_MAX, 1_000));
     }
 }
