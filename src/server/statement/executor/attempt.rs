@@ -1,0 +1,264 @@
+//! Runs an admitted statement, and starts it over if it lacked memory or a replica failed.
+//!
+//! SELECT uses the read path, and also the write path if it has an INTO clause. Other statements go to
+//! [`execute`].
+
+use std::pin::pin;
+
+use tidemark_influxql::ResolvedStatement;
+use tidemark_influxql::ast::{SelectStatement, Statement};
+use tidemark_influxql::display::rfc3339;
+use tidemark_memory::Reservation;
+use tidemark_meta::UserInfo;
+use tidemark_model::TimeRange;
+use tidemark_query::StatementContext;
+use tidemark_query::context::QueryContext;
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::into::KeptWindows;
+use tidemark_query::result::ResultSink;
+
+use super::kind::{proposes_command, reads_cluster_state, waits_for_leases};
+use super::{Executor, RequestContext};
+use crate::auth::privilege;
+use crate::cores::Cores;
+use crate::read::{FailedNodes, FanOut};
+use crate::statement::admission::{Admission, lists_schema};
+use crate::statement::delete::check_clock;
+use crate::statement::{Context, execute, into, normalize};
+
+/// The approximate memory of any running statement: its futures, its plan and its small buffers.
+const STATEMENT_BYTES: u64 = 24 << 10;
+
+/// The warning for a query that read a stale replica. Clients match this text and the next.
+const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
+
+/// The warning for a read on a node that does not hold the metadata lease.
+const NO_LEASE_WARNING: &str =
+    "results may be outdated: this node cannot confirm that its cluster metadata is current";
+
+impl Executor {
+    /// Runs a statement once it has memory, and again if it needs to wait for more or a replica has failed.
+    pub(super) async fn run_in_turn(
+        &self,
+        resolved: &ResolvedStatement,
+        request: &RequestContext,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        started_ns: u64,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let mut admission = Admission::new(&self.0.cores, resolved.original(), request, started_ns);
+        let (mut next_grant, failed_nodes) = (admission.try_admit(), FailedNodes::default());
+        loop {
+            let grant = match next_grant.take() {
+                Some(grant) => grant,
+                None => until_canceled(&context.query, Box::pin(admission.wait())).await?,
+            };
+            let cores = self.0.cores.for_statement(grant.account());
+            context.query.attach(cores.charge());
+            sink.attach(cores.charge());
+            failed_nodes.begin_attempt();
+            let result = {
+                let attempt =
+                    pin!(self.attempt(resolved, request, kept, context, &cores, &failed_nodes, sink));
+                until_canceled(&context.query, attempt).await
+            };
+            // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
+            cores.wait_for_cancelled().await;
+            context.query.attach(Reservation::default());
+            let may_start_over = match result {
+                Err(QueryError::Overloaded) => admission.give_back(grant),
+                Err(_) if may_fail_over(resolved.original(), &failed_nodes, &cores) => {
+                    next_grant = Some(grant);
+                    true
+                }
+                _ => false,
+            };
+            if !may_start_over || !sink.rewind() {
+                return result;
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        resolved: &ResolvedStatement,
+        request: &RequestContext,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        cores: &Cores,
+        failed_nodes: &FailedNodes,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let (inner, statement) = (&*self.0, resolved.original());
+        if let Some(reason) = cores.fence_reason() {
+            return Err(QueryError::statement(reason.to_owned()));
+        }
+        let mut charge = cores.charge();
+        charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
+        let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
+        source.avoid(failed_nodes);
+        if lists_schema(statement) {
+            source.keep_replies();
+        }
+        if proposes_command(statement) {
+            Box::pin(inner.cores.require_current_meta()).await?;
+            // The request may have been authorized before this node learned of a revocation.
+            let meta = cores.view().current();
+            if let Some(user) = request.user.as_ref().filter(|_| meta.nodes.len() > 1) {
+                privilege::authorize(std::slice::from_ref(resolved), meta.user(&user.name), &meta)
+                    .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
+            }
+        }
+        // A draining node may have been removed already, and nobody waits for the lease of such a node.
+        let lacks_lease = reads_cluster_state(statement)
+            && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
+        let members: Option<Vec<_>> = waits_for_leases(statement)
+            .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
+        match self
+            .run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &mut source, sink)
+            .await
+        {
+            Err(QueryError::Overloaded) => return Err(QueryError::Overloaded),
+            Err(error) if may_fail_over(statement, failed_nodes, cores) => return Err(error),
+            // The queued rows come before the statement's error.
+            outcome => sink.drain().await.and(outcome)?,
+        }
+        if let Some(members) = members {
+            inner.cores.wait_for_leases(members).await?;
+        }
+        match staleness_warning(source.stale_range(), lacks_lease) {
+            Some(warning) => sink.message("warning", &warning).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
+    /// it changed, so that stale metadata never causes that error.
+    async fn run_with_meta_retry(
+        &self,
+        statement: &ResolvedStatement,
+        user: Option<&UserInfo>,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        source: &mut FanOut,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let index_before = self.0.cores.view().current().index;
+        match self.run(statement, user, kept, context, source, sink).await {
+            // A change has caught up already, and a second run could give its names another meaning.
+            Err(error @ QueryError::NotFound(_)) if !proposes_command(statement.original()) => {
+                self.0.cores.catch_up().await;
+                match self.0.cores.view().current().index > index_before {
+                    true => self.run(statement, user, kept, context, source, sink).await,
+                    false => Err(error),
+                }
+            }
+            result => result,
+        }
+    }
+
+    async fn run(
+        &self,
+        statement: &ResolvedStatement,
+        user: Option<&UserInfo>,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        source: &mut FanOut,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        source.bind_names();
+        let (inner, source) = (&*self.0, &*source);
+        privilege::reauthorize(statement, user, &source.names())
+            .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
+        match statement.statement() {
+            Statement::Select(select) => self.select(select, kept, context, source, sink).await,
+            Statement::Explain(explain) => {
+                normalize::check(&explain.select, &source.names())?;
+                let clock = || inner.cores.runtime().monotonic_ns() as i64;
+                tidemark_query::explain::explain(source, explain, context, &clock, sink).await
+            }
+            other => {
+                let now = inner.cores.runtime().wall_ns();
+                if let Statement::Delete(delete) = other {
+                    check_clock(delete, inner.cores.now_at(now).observed)?;
+                }
+                let context = Context {
+                    user: user.cloned(),
+                    now,
+                    budget_bytes: inner.limits.budget_bytes,
+                    yield_budget: Default::default(),
+                };
+                let result = execute(statement, &context, source, &inner.environment, sink).await;
+                match lists_schema(statement.original()) {
+                    true => result.map_err(tidemark_query::show::with_listing_advice),
+                    false => result,
+                }
+            }
+        }
+    }
+
+    async fn select(
+        &self,
+        select: &SelectStatement,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        source: &FanOut,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let inner = &*self.0;
+        normalize::check(select, &source.names())?;
+        if select.target.is_none() {
+            return tidemark_query::select(source, select, context, sink).await;
+        }
+        let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
+        tidemark_query::into::select_into(source, select, context, kept, &mut writer, sink).await
+    }
+}
+
+/// Runs `run` until it completes or the query is canceled.
+async fn until_canceled<T>(query_context: &QueryContext, run: impl Future<Output = Result<T>>) -> Result<T> {
+    futures_lite::future::or(run, async { Err(query_context.canceled().await) }).await
+}
+
+/// Returns whether a failed statement has had no effect yet, and would now read from other replicas.
+fn may_fail_over(statement: &Statement, failed_nodes: &FailedNodes, cores: &Cores) -> bool {
+    failed_nodes.has_grown() && !proposes_command(statement) && !cores.account().is_committed()
+}
+
+/// Returns the warning for results that may be missing writes in `stale_range`, or that were read without the
+/// metadata lease.
+fn staleness_warning(stale_range: Option<TimeRange>, lacks_lease: bool) -> Option<String> {
+    match stale_range {
+        None => lacks_lease.then(|| format!("{NO_LEASE_WARNING} (all time)")),
+        Some(time) if lacks_lease || time == TimeRange::ALL => {
+            Some(format!("{MISSING_ROWS_WARNING} (all time)"))
+        }
+        Some(time) => {
+            Some(format!("{MISSING_ROWS_WARNING} (from {} to {})", rfc3339(time.start), rfc3339(time.end)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+    use tidemark_query::Limits;
+    use tidemark_query::context::CancelReason;
+
+    use super::*;
+
+    #[test]
+    fn cancellation_fails_only_unfinished_queries() {
+        let outcome = |is_done: bool, reason: Option<CancelReason>| {
+            let query_context = QueryContext::new(Limits::default());
+            reason.into_iter().for_each(|reason| query_context.cancel(reason));
+            let run = async move { if is_done { Ok(()) } else { std::future::pending().await } };
+            block_on(until_canceled(&query_context, run))
+        };
+        assert_eq!(outcome(true, None), Ok(()));
+        assert_eq!(outcome(true, Some(CancelReason::Killed)), Ok(()), "the query had already finished");
+        assert_eq!(outcome(false, Some(CancelReason::Killed)), Err(QueryError::Killed));
+        assert_eq!(outcome(false, Some(CancelReason::Timeout)), Err(QueryError::Timeout));
+    }
+}

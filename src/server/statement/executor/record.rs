@@ -1,0 +1,69 @@
+//! Accounts for a finished statement in the counters, the statistics and the slow query log.
+
+use std::ops::Deref;
+use std::rc::Rc;
+
+use tidemark_influxql::ast::Statement;
+use tidemark_query::error::{QueryError, Result};
+
+use super::display::truncated;
+use super::{Executor, RequestContext, has_secret};
+use crate::cores::counters;
+use crate::read::tracker::AdmissionClass;
+use crate::statement::statistics::Execution;
+
+/// Length of the statement prefix by which statistics are grouped.
+const STATS_KEY_BYTES_MAX: usize = 1 << 10;
+
+/// The result and the cost of a statement.
+pub(super) struct Finished<'a> {
+    pub result: &'a Result<()>,
+    pub elapsed_ns: u64,
+    /// Peak memory use.
+    pub memory_bytes: u64,
+    pub admission: AdmissionClass,
+}
+
+impl Executor {
+    /// `text` formats the statement on first use.
+    pub(super) fn record(
+        &self,
+        statement: &Statement,
+        request: &RequestContext,
+        finished: &Finished<'_>,
+        text: &impl Deref<Target = Rc<str>>,
+    ) {
+        let (inner, Finished { result, elapsed_ns, memory_bytes, admission }) = (&*self.0, finished);
+        let (elapsed_ns, memory_bytes, counters) = (*elapsed_ns, *memory_bytes, inner.cores.counters());
+        counters.record_query_duration(elapsed_ns);
+        counters::add(&counters.query_memory_bytes, memory_bytes);
+        counters::add(&counters.queries_finished, 1);
+        if *admission != AdmissionClass::Exempt {
+            let is_failed = result.is_err();
+            let ended_ms = inner.cores.runtime().wall_ns() / 1_000_000;
+            let key = truncated(text, STATS_KEY_BYTES_MAX);
+            let retention_policy = &request.retention_policy;
+            let execution =
+                Execution { retention_policy, duration_ns: elapsed_ns, memory_bytes, is_failed, ended_ms };
+            let example = || (!has_secret(statement)).then(|| text.to_string());
+            inner.statistics.record(&request.database, &key, &execution, example);
+        }
+        if inner.log_after.is_some_and(|after| elapsed_ns > after.as_nanos() as u64) {
+            let took_ms = elapsed_ns / 1_000_000;
+            let query: &str = text;
+            tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
+        }
+        match result {
+            Err(QueryError::Overloaded) => counters::add(&counters.queries_refused, 1),
+            Err(QueryError::Timeout) if inner.log_timeouts => {
+                let query: &str = text;
+                tracing::warn!(%query, database = %request.database, "query timed out");
+            }
+            Err(QueryError::Killed) if inner.log_kills => {
+                let query: &str = text;
+                tracing::info!(%query, database = %request.database, "query was killed");
+            }
+            _ => {}
+        }
+    }
+}
