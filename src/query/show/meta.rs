@@ -24,7 +24,20 @@ pub struct RunningQuery {
     pub duration_ns: i64,
     /// `running` or `killed`.
     pub status: &'static str,
+    pub sender: QuerySender,
 }
+
+/// Who sent a query. A field is `None` if it is unknown or does not apply.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct QuerySender {
+    pub user: Option<String>,
+    /// The token's name.
+    pub token: Option<String>,
+    pub address: Option<String>,
+    pub dashboard: Option<String>,
+}
+
+tidemark_engine::binary_struct!(QuerySender { user, token, address, dashboard });
 
 /// The node a query runs on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,9 +59,7 @@ async fn send(sink: &mut dyn ResultSink, name: &str, columns: &[&str], rows: Vec
 /// Lists the databases that the user may read or write.
 pub async fn databases(meta: &ClusterMeta, user: Option<&UserInfo>, sink: &mut dyn ResultSink) -> Result<()> {
     let visible = |name: &str| {
-        user.is_none_or(|user| {
-            user.is_authorized(Privilege::Read, name) || user.is_authorized(Privilege::Write, name)
-        })
+        user.is_none_or(|user| user.is_authorized(Privilege::Read, name) || user.may_append(name))
     };
     let databases = meta.databases.iter().filter(|database| visible(&database.name));
     let rows = databases.map(|database| vec![Cell::text(database.name.as_str())]).collect();
@@ -412,7 +423,7 @@ pub async fn rejects(rejects: &[Reject], sink: &mut dyn ResultSink) -> Result<()
     if rows.is_empty() { Ok(()) } else { send(sink, "rejects", &columns, rows).await }
 }
 
-pub async fn queries(running: &[RunningQuery], sink: &mut dyn ResultSink) -> Result<()> {
+pub async fn queries(running: &[RunningQuery], is_full: bool, sink: &mut dyn ResultSink) -> Result<()> {
     let row = |query: &RunningQuery| {
         // Truncates the duration to the largest unit that fits.
         let unit = [SECOND, MILLISECOND, MICROSECOND]
@@ -429,9 +440,18 @@ pub async fn queries(running: &[RunningQuery], sink: &mut dyn ResultSink) -> Res
             Cell::text(format_duration_go(query.duration_ns / unit * unit)),
             Cell::text(query.status),
         ]);
+        if is_full {
+            let QuerySender { user, token, address, dashboard } = &query.sender;
+            row.extend(
+                [user, token, address, dashboard].map(|it| it.as_deref().map_or(Cell::Null, Cell::text)),
+            );
+        }
         row
     };
     let mut columns = vec!["qid", "query", "database", "duration", "status"];
+    if is_full {
+        columns.extend(["user", "token", "address", "dashboard"]);
+    }
     if running.iter().any(|query| query.node.is_some()) {
         columns.splice(1..1, ["node_id", "tcp_host"]);
     }
