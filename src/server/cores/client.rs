@@ -18,7 +18,7 @@ use super::request::ReadBatch;
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
     FileRequest, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, ReportRequest,
-    StatementStats, TaggedStats, counters, placement,
+    StatementStats, TaggedStats, UserUsage, counters, placement,
 };
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -199,6 +199,10 @@ impl Cores {
     /// Returns the cost statistics of the statements that a core coordinated.
     pub(crate) async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
         Ok(payload!(self.call(core, CoreRequest::StatementStats).await?, Statements))
+    }
+
+    pub(crate) async fn user_usage(&self, core: usize) -> Result<Vec<(String, UserUsage)>> {
+        Ok(payload!(self.call(core, CoreRequest::UserUsage).await?, UserUsage))
     }
 
     /// Returns the node's metric samples since `since_ms`. The node retains one hour.

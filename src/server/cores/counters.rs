@@ -65,6 +65,7 @@ counters! {
     client_errors: "responses with a 4xx status",
     server_errors: "responses with a 5xx status",
     auth_failures: "requests that failed authentication or authorization",
+    audit_lines_lost: "audit lines that were lost because the log was blocked or could not be written",
     points_written_ok: "points accepted by /write",
     points_written_dropped: "points rejected in partial writes to /write",
     points_written_fail: "write requests (not points) that failed entirely, excluding timeouts",

@@ -60,7 +60,7 @@ pub use report::{CoreReport, ReportRequest};
 pub use request::{
     ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,
     LatePointsReport, LatePointsWatch, NodeHistory, QueryInfo, StatementCost, StatementExample,
-    StatementStats, TaggedStats, Warning,
+    StatementStats, TaggedStats, UserUsage, Warning,
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch, batch_bytes};

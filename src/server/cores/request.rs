@@ -13,6 +13,7 @@ use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_model::TimeRange;
 use tidemark_query::Reject;
+use tidemark_query::show::meta::QuerySender;
 use tidemark_query::source::batch::{BatchReply, Reads};
 use tidemark_runtime::{PlainError, Priority};
 
@@ -126,6 +127,8 @@ pub enum CoreRequest {
     TaggedStats,
     /// Returns the cost statistics of the statements that the core coordinated.
     StatementStats,
+    /// Returns what each user has written and queried through the core.
+    UserUsage,
     /// Returns the node's metric samples since `since_ms`, up to one hour. Core 0 only.
     History {
         since_ms: i64,
@@ -286,6 +289,15 @@ pub struct QueryInfo {
     pub is_killed: bool,
     /// Peak memory use so far, or 0 if a remote node did not report it.
     pub memory_bytes: u64,
+    pub sender: QuerySender,
+}
+
+/// What a user has written and queried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct UserUsage {
+    pub points_written: u64,
+    pub queries: u64,
+    pub query_ns: u64,
 }
 
 /// The result of `KILL QUERY` on one core.
@@ -332,6 +344,7 @@ pub enum CoreReply {
     Senders(Vec<ClientRequestCount>),
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),
+    UserUsage(Vec<(String, UserUsage)>),
     History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
@@ -384,6 +397,7 @@ impl CoreRequest {
             | Self::CountClientRequests(_)
             | Self::TaggedStats
             | Self::StatementStats
+            | Self::UserUsage
             | Self::WatchRejects(_)
             | Self::History { .. } => Priority::Control,
             Self::StoreRejects(_) => Priority::Background,

@@ -254,6 +254,7 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
             CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
+            CoreRequest::UserUsage => CoreReply::UserUsage(self.services.user_usage()),
             CoreRequest::WatchRejects(database) => {
                 self.services.watch_rejects(&database);
                 CoreReply::Done(Ok(()))

@@ -9,7 +9,7 @@ use tidemark_runtime::{LocalFuture, PlainError};
 use super::observer::WriteObserver;
 use crate::cores::request::{
     ClientRequestCount, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
-    StatementStats, TaggedStats,
+    StatementStats, TaggedStats, UserUsage,
 };
 use crate::cores::{ClusterHealth, CoreStats};
 
@@ -60,6 +60,9 @@ pub trait NodeServices: 'static {
     /// Returns statistics per listener, destination or database.
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
+    fn user_usage(&self) -> Vec<(String, UserUsage)> {
+        Vec::new()
+    }
     fn history(&self, since_ms: i64) -> NodeHistory;
     /// Called when another core rejected lines for a database. Does nothing unless this core streams large
     /// request bodies.
