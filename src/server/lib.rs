@@ -22,6 +22,8 @@ pub mod cores;
 
 // Users and privileges, communication between nodes, and statistics.
 mod auth;
+#[cfg(feature = "sim")]
+pub use auth::caller::{Caller, Client};
 pub mod cluster;
 mod stats;
 

@@ -1,4 +1,4 @@
-//! Password authentication for all listeners.
+//! Verifies the credentials of all listeners. A token goes wherever a password goes.
 //!
 //! Verifying a password deliberately takes tens of milliseconds, so it runs on a helper thread with bounded
 //! concurrency. To avoid repeating that work, each core caches a keyed digest of the password (never the
@@ -8,41 +8,20 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 
-use tidemark_meta::UserInfo;
+use tidemark_meta::{UserInfo, Users};
 
-use super::password;
+use super::caller::{AuthError, Caller, LoginError};
+use super::{password, token};
 use crate::cores::Cores;
 use crate::cores::counters::GaugeGuard;
-
-/// Maximum users in a cache. A full cache is cleared.
-const CACHED_USERS_MAX: usize = 1024;
 
 /// Maximum pending verifications per core. Working through 64 takes several seconds, and clients would time
 /// out in a longer queue.
 const VERIFICATIONS_MAX: u64 = 64;
 
-/// An authentication failure. The messages match InfluxDB's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AuthError {
-    NoUser,
-    /// Unknown user or wrong password. The two are deliberately not distinguished.
-    InvalidCredentials,
-    /// Too many passwords are being checked.
-    Busy,
-}
-
-impl std::fmt::Display for AuthError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::NoUser => "username required",
-            Self::InvalidCredentials => "authorization failed",
-            Self::Busy => "too many passwords are being checked",
-        })
-    }
-}
-
-/// A core's cache of password verification results.
+/// A core's cache of password verification results. It has room for every user.
 #[derive(Default)]
 pub(crate) struct Credentials {
     /// Random keys for the two halves of [`CacheEntry::digest`].
@@ -54,7 +33,6 @@ pub(crate) struct Credentials {
     verifications_in_flight: Cell<u64>,
 }
 
-#[derive(PartialEq, Eq)]
 struct CacheEntry {
     /// The stored hash at the time of verification. A password change invalidates the entry.
     hash: String,
@@ -63,53 +41,66 @@ struct CacheEntry {
 }
 
 impl Credentials {
-    /// Verifies the password and returns the user.
-    pub(crate) async fn check(
-        &self,
-        cores: &Cores,
-        name: &str,
-        password: String,
-    ) -> Result<UserInfo, AuthError> {
-        if name.is_empty() {
-            return Err(AuthError::NoUser);
-        }
+    /// Verifies a token, for which `name` is ignored, or else the password of that user.
+    pub(crate) async fn check(&self, cores: &Cores, name: &str, secret: &str) -> Result<Caller, LoginError> {
         let meta = cores.view().current();
-        let user = meta.user(name).ok_or(AuthError::InvalidCredentials)?;
-        if let Some(is_valid) = self.cached_result(user, &password) {
-            return if is_valid { Ok(user.clone()) } else { Err(AuthError::InvalidCredentials) };
+        if let Some(login) = token::check(&meta, secret, cores.runtime().wall_ns()) {
+            return login;
         }
-        if self.verifications_in_flight.get() >= VERIFICATIONS_MAX {
-            return Err(AuthError::Busy);
+        if name.is_empty() {
+            return Err(AuthError::NoUser.into());
         }
-        let _guard = GaugeGuard::new(&self.verifications_in_flight);
-        let (hash, candidate) = (user.hash.clone(), password.clone());
-        let verified = cores.runtime().offload(move || password::verify(&candidate, &hash)).await;
-        let is_valid = verified.ok_or(AuthError::Busy)?;
-        self.cache_result(user, &password, is_valid);
-        if is_valid { Ok(user.clone()) } else { Err(AuthError::InvalidCredentials) }
+        let user = Arc::clone(meta.users.by_name(name).ok_or(AuthError::InvalidCredentials)?);
+        let is_valid = match self.cached_result(&user, secret) {
+            Some(is_valid) => is_valid,
+            None => {
+                let is_valid = self.verify(cores, &user, secret).await.ok_or(AuthError::Busy)?;
+                self.cache_result(&meta.users, &user, secret, is_valid);
+                is_valid
+            }
+        };
+        match is_valid {
+            true => Ok(Caller::verified(user)),
+            false => Err(LoginError { cause: AuthError::InvalidCredentials, user: Some(user), token: None }),
+        }
     }
 
-    fn cache_entry(&self, user: &UserInfo, password: &str) -> CacheEntry {
-        let digest = [self.keys[0].hash_one(password), self.keys[1].hash_one(password)];
-        CacheEntry { hash: user.hash.clone(), digest }
+    /// Returns whether the password is correct, or `None` if too many are being verified.
+    async fn verify(&self, cores: &Cores, user: &UserInfo, password: &str) -> Option<bool> {
+        if self.verifications_in_flight.get() >= VERIFICATIONS_MAX {
+            return None;
+        }
+        let _guard = GaugeGuard::new(&self.verifications_in_flight);
+        let (hash, candidate) = (user.hash.clone(), password.to_owned());
+        cores.runtime().offload(move || password::verify(&candidate, &hash)).await
+    }
+
+    fn digest(&self, password: &str) -> [u64; 2] {
+        [self.keys[0].hash_one(password), self.keys[1].hash_one(password)]
     }
 
     /// Returns whether the password is correct, or `None` if the result is not cached.
     fn cached_result(&self, user: &UserInfo, password: &str) -> Option<bool> {
-        let entry = self.cache_entry(user, password);
-        let is_in = |map: &RefCell<HashMap<String, CacheEntry>>| map.borrow().get(&user.name) == Some(&entry);
+        let digest = self.digest(password);
+        let is_in = |map: &RefCell<HashMap<String, CacheEntry>>| {
+            map.borrow()
+                .get(&user.name)
+                .is_some_and(|entry| entry.digest == digest && entry.hash == user.hash)
+        };
         if is_in(&self.accepted) {
             return Some(true);
         }
         is_in(&self.rejected).then_some(false)
     }
 
-    fn cache_result(&self, user: &UserInfo, password: &str, is_valid: bool) {
+    fn cache_result(&self, users: &Users, user: &UserInfo, password: &str, is_valid: bool) {
         let mut cache = if is_valid { self.accepted.borrow_mut() } else { self.rejected.borrow_mut() };
-        if cache.len() >= CACHED_USERS_MAX {
-            cache.clear();
+        // Only existing users are inserted, so at least half of the entries are then of dropped ones.
+        if cache.len() >= 2 * users.len() {
+            cache.retain(|name, _| users.by_name(name).is_some());
         }
-        cache.insert(user.name.clone(), self.cache_entry(user, password));
+        cache
+            .insert(user.name.clone(), CacheEntry { hash: user.hash.clone(), digest: self.digest(password) });
     }
 }
 
@@ -121,8 +112,9 @@ mod tests {
     fn password_change_invalidates_cached_results() {
         let credentials = Credentials::default();
         let mut user = UserInfo { name: "u".into(), hash: "one".into(), ..UserInfo::default() };
-        credentials.cache_result(&user, "secret", true);
-        credentials.cache_result(&user, "Secret", false);
+        let users = Users::from_iter([user.clone()]);
+        credentials.cache_result(&users, &user, "secret", true);
+        credentials.cache_result(&users, &user, "Secret", false);
         assert_eq!(credentials.cached_result(&user, "secret"), Some(true));
         assert_eq!(credentials.cached_result(&user, "Secret"), Some(false));
         assert_eq!(credentials.cached_result(&user, "other"), None);
@@ -131,12 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn full_cache_is_cleared() {
+    fn cache_keeps_every_user_until_it_is_dropped() {
         let credentials = Credentials::default();
-        for index in 0..CACHED_USERS_MAX + 1 {
-            let user = UserInfo { name: format!("u{index}"), hash: "h".into(), ..UserInfo::default() };
-            credentials.cache_result(&user, "p", true);
-        }
-        assert_eq!(credentials.accepted.borrow().len(), 1);
+        let user = |index| UserInfo { name: format!("u{index}"), ..UserInfo::default() };
+        let users: Users = (0..3_000).map(user).collect();
+        users.iter().for_each(|user| credentials.cache_result(&users, user, "p", true));
+        assert!(users.iter().all(|user| credentials.cached_result(user, "p") == Some(true)));
+        let remaining: Users = (0..2).map(user).collect();
+        credentials.cache_result(&remaining, &user(0), "p", true);
+        assert_eq!(credentials.accepted.borrow().len(), 2);
     }
 }

@@ -9,6 +9,8 @@ use tidemark_runtime::PlainError;
 /// A privilege that a statement requires.
 enum Requirement<'a> {
     Admin,
+    /// `APPEND` on the named database. Errors ask for an administrator, as InfluxDB's do.
+    AdminOrAppend(&'a str),
     /// A privilege on the named database. If the name is empty, only administrators qualify.
     Database(Privilege, &'a str),
 }
@@ -25,6 +27,10 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         Select(select) => select_requirements(select),
         Explain(explain) => select_requirements(&explain.select),
 
+        // Telegraf sends this at startup. The database of a grant exists, so the executor does nothing.
+        CreateDatabase(create) if create.retention_policy.is_none() => {
+            vec![Requirement::AdminOrAppend(&create.name)]
+        }
         CreateDatabase(_)
         | DropDatabase { .. }
         | CreateRetentionPolicy(_)
@@ -140,7 +146,10 @@ pub(crate) fn authorize(
     for statement in statements {
         for requirement in required_privileges(statement) {
             let missing_privilege = match requirement {
-                Requirement::Admin => "admin privilege".to_owned(),
+                Requirement::AdminOrAppend(name) if user.grant(name).is_some_and(|it| it.is_append) => {
+                    continue;
+                }
+                Requirement::Admin | Requirement::AdminOrAppend(_) => "admin privilege".to_owned(),
                 Requirement::Database(privilege, name)
                     if !name.is_empty() && user.is_authorized(privilege, name) =>
                 {
@@ -251,6 +260,17 @@ mod tests {
         for (text, user, expected) in cases {
             assert_eq!(check(text, "db", Some(user), true), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn append_allows_only_a_plain_creation_of_its_database() {
+        let appender = UserInfo { privileges: vec![Grant::append("db")], ..user(&[]) };
+        let is_allowed = |text, database, user| check(text, database, Some(user), true) == "ok";
+        assert!(is_allowed("CREATE DATABASE db", "other", &appender));
+        assert!(!is_allowed("CREATE DATABASE other", "db", &appender));
+        assert!(!is_allowed("CREATE DATABASE db WITH DURATION 1h", "db", &appender));
+        let writer = user(&[("db", Privilege::Write)]);
+        assert!(!is_allowed("CREATE DATABASE db", "db", &writer));
     }
 
     #[test]
