@@ -117,7 +117,7 @@ section! { Http {
     cross_site_changes: bool,
 } }
 
-section! { Logging { format: String, level: String, suppress_logo: bool, } }
+section! { Logging { format: String, level: String, audit_enabled: bool, suppress_logo: bool, } }
 
 section! { Tls { ciphers: Vec<String>, min_version: String, max_version: String, } }
 

@@ -1,14 +1,42 @@
 //! The queue between the cores and a thread that writes a log. It is bounded in bytes, and drops lines when
-//! it is full, so that requests never wait.
+//! it is full, so that requests never wait. Audit lines have extra room, and their losses are counted.
+
+use std::sync::LazyLock;
 
 use tidemark_runtime::SharedAtomics;
 
 use crate::cores::memory::LOG_QUEUE_BYTES;
 
+/// A flood of other lines leaves this much for the audit log: about 3,000 lines.
+const AUDIT_HEADROOM_BYTES: u64 = LOG_QUEUE_BYTES / 4;
+
+/// Like the logger, this counter belongs to the process.
+static LOST_AUDIT_LINES: LazyLock<SharedAtomics> = LazyLock::new(|| SharedAtomics::new(1));
+
+/// Returns the number of audit lines that found the queue full, or could not be written.
+pub(crate) fn lost_audit_lines() -> u64 {
+    LOST_AUDIT_LINES.get(0)
+}
+
+pub(crate) fn count_lost_audit_line() {
+    LOST_AUDIT_LINES.add(0, 1);
+}
+
+pub(crate) struct QueuedLine {
+    pub text: String,
+    pub is_audit: bool,
+}
+
+impl QueuedLine {
+    fn memory(&self) -> i64 {
+        (size_of::<Self>() + self.text.capacity()) as i64
+    }
+}
+
 /// The sending end of the queue. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogQueue {
-    lines: flume::Sender<String>,
+    lines: flume::Sender<QueuedLine>,
     bytes: SharedAtomics,
 }
 
@@ -21,17 +49,29 @@ impl LogQueue {
     }
 
     /// Queues a line, or drops it if the queue is full. An empty line is a marker and is never dropped.
-    pub(crate) fn push(&self, line: String) {
-        if self.bytes.get(0) < LOG_QUEUE_BYTES || line.is_empty() {
-            self.bytes.add(0, memory_of(&line));
-            let _ = self.lines.send(line);
+    pub(crate) fn push(&self, text: String) {
+        if self.bytes.get(0) < LOG_QUEUE_BYTES || text.is_empty() {
+            self.send(QueuedLine { text, is_audit: false });
         }
+    }
+
+    /// Queues an audit line, or counts it as lost.
+    pub(crate) fn push_audit(&self, text: String) {
+        match self.bytes.get(0) < LOG_QUEUE_BYTES + AUDIT_HEADROOM_BYTES {
+            true => self.send(QueuedLine { text, is_audit: true }),
+            false => count_lost_audit_line(),
+        }
+    }
+
+    fn send(&self, line: QueuedLine) {
+        self.bytes.add(0, line.memory());
+        let _ = self.lines.send(line);
     }
 }
 
 /// The receiving end of the queue. The iterator blocks, and ends once all senders are dropped.
 pub(crate) struct QueuedLines {
-    receiver: flume::Receiver<String>,
+    receiver: flume::Receiver<QueuedLine>,
     bytes: SharedAtomics,
 }
 
@@ -42,15 +82,11 @@ impl QueuedLines {
 }
 
 impl Iterator for QueuedLines {
-    type Item = String;
+    type Item = QueuedLine;
 
-    fn next(&mut self) -> Option<String> {
-        self.receiver.recv().ok().inspect(|line| self.bytes.add(0, -memory_of(line)))
+    fn next(&mut self) -> Option<QueuedLine> {
+        self.receiver.recv().ok().inspect(|line| self.bytes.add(0, -line.memory()))
     }
-}
-
-fn memory_of(line: &String) -> i64 {
-    (size_of::<String>() + line.capacity()) as i64
 }
 
 /// Cuts `text` after `bytes_max` bytes, marks the cut and frees the rest. Redact secrets first, because a
@@ -75,6 +111,15 @@ mod tests {
         lines.next();
         queue.push("last".to_owned());
         drop(queue);
-        assert_eq!(lines.skip(3).collect::<Vec<_>>(), ["last"]);
+        assert_eq!(lines.skip(3).map(|line| line.text).collect::<Vec<_>>(), ["last"]);
+    }
+
+    #[test]
+    fn audit_lines_pass_a_full_queue_until_their_headroom_is_used() {
+        let ((queue, lines), lost_before) = (LogQueue::new(), lost_audit_lines());
+        queue.push("x".repeat(LOG_QUEUE_BYTES as usize));
+        (0..3).for_each(|_| queue.push_audit("x".repeat(AUDIT_HEADROOM_BYTES as usize / 2)));
+        drop(queue);
+        assert_eq!((lines.filter(|line| line.is_audit).count(), lost_audit_lines() - lost_before), (2, 1));
     }
 }

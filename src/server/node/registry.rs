@@ -21,9 +21,9 @@ use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
     ClientRequestCount, ClusterHealth, CoreStats, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory,
-    QueryInfo, StatementStats, TaggedStats,
+    QueryInfo, StatementStats, TaggedStats, UserUsage,
 };
-use crate::http::Http;
+use crate::http::{Http, log_queue};
 use crate::service::continuous_query::{Request, RunRequest};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::Subscriber;
@@ -73,6 +73,9 @@ impl NodeServices for ServiceRegistry {
             (stats.rpc_pool_used, stats.rpc_pool_limit) = (pool.used(), pool.limit());
         }
         if let Some(services) = self.services.get() {
+            if services.cores.this() == 0 {
+                stats.counters.audit_lines_lost = log_queue::lost_audit_lines();
+            }
             stats.net = services.connections.stats();
             let pools = || services.pools.all().into_iter();
             stats.body_pool_used = pools().map(Pool::used).sum();
@@ -154,6 +157,10 @@ impl NodeServices for ServiceRegistry {
 
     fn statement_stats(&self) -> Vec<StatementStats> {
         self.services.get().map_or_else(Vec::new, |services| services.executor.statistics())
+    }
+
+    fn user_usage(&self) -> Vec<(String, UserUsage)> {
+        self.services.get().map_or_else(Vec::new, |services| services.executor.usage().list())
     }
 
     fn history(&self, since_ms: i64) -> NodeHistory {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use tidemark_config::Logging;
+use tidemark_influxql::redact_tokens;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
@@ -14,7 +15,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::recent_logs::RecentWarnings;
-use crate::http::log_queue::{LogQueue, QueuedLines, truncated};
+use crate::auth::audit;
+use crate::http::log_queue::{
+    LogQueue, QueuedLine, QueuedLines, count_lost_audit_line, lost_audit_lines, truncated,
+};
 
 /// A longer line is shortened. This leaves room for the 64 KiB of a body that `write-tracing` logs.
 const LINE_BYTES_MAX: usize = 128 << 10;
@@ -75,7 +79,7 @@ impl LineWriter {
     }
 }
 
-/// Writes whole lines until the queue ends. There is nowhere to report a failure to write the log.
+/// Writes whole lines until the queue ends. A failure to write is ignored, except for audit lines.
 fn write_lines(
     mut lines: QueuedLines,
     out: Box<dyn Write + Send>,
@@ -83,22 +87,43 @@ fn write_lines(
     flushed: &flume::Sender<()>,
 ) {
     let (mut out, mut drained_at) = (BufWriter::with_capacity(BATCH_BYTES_MAX, out), Instant::now());
-    while let Some(line) = lines.next() {
+    // `None` in a thread that writes no audit lines.
+    let mut reported_losses = None;
+    while let Some(QueuedLine { text: line, is_audit }) = lines.next() {
         if let Some(file) = reopened.try_iter().last() {
             let _ = out.flush();
             *out.get_mut() = Box::new(file);
         }
-        let _ = out.write_all(line.as_bytes());
+        let written = out.write_all(line.as_bytes());
+        if is_audit {
+            reported_losses.get_or_insert(0);
+            if written.and_then(|()| out.flush()).is_err() {
+                count_lost_audit_line();
+            }
+        }
         if line.is_empty() {
             let _ = out.flush();
             let _ = flushed.send(());
         } else if lines.is_drained() {
-            let _ = out.flush();
+            if let (Ok(()), Some(reported)) = (out.flush(), &mut reported_losses) {
+                report_audit_losses(reported);
+            }
             if drained_at.elapsed() < BATCH_INTERVAL {
                 std::thread::sleep(BATCH_INTERVAL);
             }
             drained_at = Instant::now();
         }
+    }
+}
+
+fn report_audit_losses(reported: &mut u64) {
+    let lines = lost_audit_lines() - *reported;
+    if lines > 0 {
+        *reported += lines;
+        tracing::error!(
+            lines,
+            "audit lines were lost; check that the log's reader keeps up and has disk space"
+        );
     }
 }
 
@@ -110,6 +135,7 @@ fn open(path: &Path) -> std::io::Result<File> {
 pub(crate) struct EventWriter {
     lines: LogQueue,
     text: Vec<u8>,
+    is_audit: bool,
 }
 
 impl Write for EventWriter {
@@ -126,10 +152,27 @@ impl Write for EventWriter {
 impl Drop for EventWriter {
     fn drop(&mut self) {
         if !self.text.is_empty() {
-            let text = String::from_utf8_lossy(&self.text).into_owned();
-            self.lines.push(with_released_target(shortened(text)));
+            let text = on_one_line(&redact_tokens(&String::from_utf8_lossy(&self.text)));
+            let line = with_released_target(shortened(text));
+            if self.is_audit { self.lines.push_audit(line) } else { self.lines.push(line) }
         }
     }
+}
+
+/// Escapes the line breaks within an event, so that a client's text cannot start a line. JSON stays valid.
+fn on_one_line(event: &str) -> String {
+    let mut line = String::with_capacity(event.len());
+    for char in event.strip_suffix('\n').unwrap_or(event).chars() {
+        match char {
+            '\n' => line.push_str("\\n"),
+            '\r' => line.push_str("\\r"),
+            '\u{b}' | '\u{c}' | '\u{1c}'..='\u{1e}' | '\u{85}' | '\u{2028}' | '\u{2029}' => {
+                line.push_str(&format!("\\u{:04x}", u32::from(char)))
+            }
+            other => line.push(other),
+        }
+    }
+    line + "\n"
 }
 
 /// Shortens a line that exceeds [`LINE_BYTES_MAX`]. JSON stays valid.
@@ -165,7 +208,13 @@ impl MakeWriter<'_> for EventWriterFactory {
     type Writer = EventWriter;
 
     fn make_writer(&self) -> EventWriter {
-        EventWriter { lines: self.0.clone(), text: Vec::with_capacity(256) }
+        EventWriter { lines: self.0.clone(), text: Vec::with_capacity(256), is_audit: false }
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> EventWriter {
+        let mut writer = self.make_writer();
+        writer.is_audit = event.target() == audit::TARGET;
+        writer
     }
 }
 
@@ -182,6 +231,7 @@ pub(crate) fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result
     // Log only warnings and errors from dependencies.
     let targets = tracing_subscriber::filter::Targets::new()
         .with_default(LevelFilter::WARN.min(level))
+        .with_target(audit::TARGET, LevelFilter::INFO)
         .with_target("tidemark", level)
         .with_target("tidemark_engine", level)
         .with_target("tidemark_net", level);
@@ -221,6 +271,11 @@ mod tests {
         check("tidemark::node::tls::node", "tidemark::server::tls::node");
         check("tidemark::stats::node", "tidemark::stats::node");
         check(module_path!(), "tidemark::server::process::log::tests");
+    }
+
+    #[test]
+    fn line_breaks_within_an_event_are_escaped() {
+        assert_eq!(on_one_line("a\nb\r\u{85}\u{2028}é\n"), "a\\nb\\r\\u0085\\u2028é\n");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tidemark_influxql::redact_tokens;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
@@ -55,8 +56,9 @@ impl<S: Subscriber> Layer<S> for RecentWarnings {
         let time_ms =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
         let is_error = *event.metadata().level() == Level::ERROR;
-        let fields = parts.fields.into_iter().map(|(name, value)| (name, truncated(value, FIELD_BYTES_MAX)));
-        let text = truncated(parts.text, FIELD_BYTES_MAX);
+        let loggable = |text: &str| truncated(redact_tokens(text).into_owned(), FIELD_BYTES_MAX);
+        let fields = parts.fields.into_iter().map(|(name, value)| (name, loggable(&value)));
+        let text = loggable(&parts.text);
         self.add(Warning { time_ms, is_error, text, fields: fields.collect() });
     }
 }
