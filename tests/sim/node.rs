@@ -24,6 +24,7 @@ use tidemark::node::services::attach_to_cluster;
 use tidemark::node::{rpc_listener, wals_replayed};
 use tidemark::statement::executor::{Executor, RequestContext};
 use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
+use tidemark::{Caller, Client};
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
@@ -32,6 +33,7 @@ use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::Precision;
 use tidemark_meta::ContainerId;
 use tidemark_net::mux::handshake::Secret;
+use tidemark_net::socket::Peer;
 use tidemark_net::socket::sim::Network;
 use tidemark_query::Reject;
 use tidemark_query::result::{Cell, CollectingSink};
@@ -418,9 +420,11 @@ impl Node {
         core: usize,
         text: &str,
     ) -> Result<CollectingSink, String> {
-        let user = user.map(|name| self.cores().view().current().user(name).expect("no such user").clone());
+        let find = |name| self.cores().view().current().users.by_name(name).expect("no such user").clone();
+        let client =
+            user.map(|name| Client::new(Some(Caller::verified(find(name))), Peer::Simulated(0)).into());
         let query = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
-        let context = RequestContext { database: "db".to_owned(), user, ..RequestContext::default() };
+        let context = RequestContext { database: "db".to_owned(), client, ..RequestContext::default() };
         let mut collected = CollectingSink::default();
         for statement in query.statements {
             let statement = context.resolve(statement);

@@ -6,11 +6,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::SharedAtomics;
 
+use crate::auth::caller::Client;
 use crate::cores::{KillOutcome, QueryInfo};
 
 /// The number of queries that administrators may run beyond the concurrency limit.
@@ -46,6 +48,7 @@ struct RunningQuery {
     /// `None` until the query first yields.
     text: Option<Rc<str>>,
     database: String,
+    client: Option<Arc<Client>>,
     started_ns: u64,
     context: QueryContext,
 }
@@ -94,6 +97,7 @@ impl Tracker {
     pub(crate) fn begin(
         &self,
         database: &str,
+        client: Option<Arc<Client>>,
         context: QueryContext,
         now_ns: u64,
         class: AdmissionClass,
@@ -111,7 +115,8 @@ impl Tracker {
         }
         let id = inner.next_id.get();
         inner.next_id.set(id + inner.id_step);
-        let query = RunningQuery { text: None, database: database.to_owned(), started_ns: now_ns, context };
+        let query =
+            RunningQuery { text: None, database: database.to_owned(), client, started_ns: now_ns, context };
         inner.running_queries.borrow_mut().insert(id, query);
         let is_counted = class != AdmissionClass::Exempt;
         if is_counted {
@@ -129,6 +134,7 @@ impl Tracker {
             duration_ns: now_ns.saturating_sub(query.started_ns),
             is_killed: query.context.is_canceled(),
             memory_bytes: query.context.peak_bytes(),
+            sender: query.client.as_deref().map(Client::to_sender).unwrap_or_default(),
         };
         running.iter().map(info).collect()
     }
@@ -163,10 +169,10 @@ mod tests {
     fn query_is_listed_killed_once_and_removed_on_drop() {
         let tracker = Tracker::new(1, SharedAtomics::new(3), 0);
         let context = QueryContext::new(Limits::default());
-        let first = tracker.begin("db", context.clone(), 10, AdmissionClass::Normal).unwrap();
+        let first = tracker.begin("db", None, context.clone(), 10, AdmissionClass::Normal).unwrap();
         first.set_text("SELECT 1".into());
         let other = QueryContext::new(Limits::default());
-        let second = tracker.begin("db", other, 20, AdmissionClass::Normal).unwrap();
+        let second = tracker.begin("db", None, other, 20, AdmissionClass::Normal).unwrap();
         assert_eq!((first.id, second.id), (2, 5));
         let listed = &tracker.list(15)[0];
         assert_eq!((listed.text.as_str(), listed.duration_ns), ("SELECT 1", 5));
@@ -182,8 +188,9 @@ mod tests {
     fn admin_and_exempt_queries_may_exceed_the_limit() {
         let counts = SharedAtomics::new(2);
         let trackers = [Tracker::new(0, counts.clone(), 2), Tracker::new(1, counts, 2)];
-        let begin =
-            |core: usize, class| trackers[core].begin("", QueryContext::new(Limits::default()), 0, class);
+        let begin = |core: usize, class| {
+            trackers[core].begin("", None, QueryContext::new(Limits::default()), 0, class)
+        };
         let admitted = [begin(0, AdmissionClass::Normal).unwrap(), begin(1, AdmissionClass::Normal).unwrap()];
         let limit_error = "max-concurrent-queries limit exceeded(2, 2)";
         assert!(begin(1, AdmissionClass::Normal).is_err_and(|error| error.to_string() == limit_error));

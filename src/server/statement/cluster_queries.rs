@@ -11,12 +11,13 @@ use tidemark_engine::data::NodeId;
 use tidemark_engine::data::binary::{BinaryCodec, Malformed, decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, binary_enum};
-use tidemark_meta::{ClusterMeta, NodeInfo};
+use tidemark_meta::{ClusterMeta, Feature, NodeInfo};
 use tidemark_query::Reject;
 use tidemark_query::error::{QueryError, Result};
-use tidemark_query::show::meta::{RunningNode, RunningQuery};
+use tidemark_query::show::meta::{QuerySender, RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
+use super::user_usage::UsageReport;
 use crate::cluster::RpcMethod;
 use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
 use crate::read::remote::Peers;
@@ -41,6 +42,8 @@ pub(crate) enum NodeRequest {
     ExchangeLate(LatePointsPoll),
     /// Returns whether the node has stopped serving clients.
     IsFenced,
+    /// Returns a [`UsageReport`]. Needs [`Feature::UserUsage`].
+    UserUsage,
 }
 
 binary_enum!(NodeRequest, "unknown node request", {
@@ -50,12 +53,13 @@ binary_enum!(NodeRequest, "unknown node request", {
     4 => Rejects(database),
     5 => ExchangeLate(request),
     6 => IsFenced,
+    7 => UserUsage,
 });
 
 impl BinaryCodec for QueryInfo {
-    /// Omits the memory usage, because nodes on older releases cannot decode it.
+    /// Omits the memory usage and the sender, because nodes on older releases cannot decode them.
     fn put(&self, out: &mut Vec<u8>) {
-        let Self { id, text, database, duration_ns, is_killed, memory_bytes: _ } = self;
+        let Self { id, text, database, duration_ns, is_killed, memory_bytes: _, sender: _ } = self;
         id.put(out);
         text.put(out);
         database.put(out);
@@ -66,16 +70,43 @@ impl BinaryCodec for QueryInfo {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let (id, text, database) = BinaryCodec::take(bytes)?;
         let (duration_ns, is_killed) = BinaryCodec::take(bytes)?;
-        Ok(Self { id, text, database, duration_ns, is_killed, memory_bytes: 0 })
+        Ok(Self {
+            id,
+            text,
+            database,
+            duration_ns,
+            is_killed,
+            memory_bytes: 0,
+            sender: QuerySender::default(),
+        })
+    }
+}
+
+/// The response to [`NodeRequest::List`]. The senders follow the list, where earlier releases ignore them.
+#[derive(Debug, PartialEq)]
+struct QueryList(Vec<QueryInfo>);
+
+impl BinaryCodec for QueryList {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        Vec::from_iter(self.0.iter().map(|query| query.sender.clone())).put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let mut queries = Vec::<QueryInfo>::take(bytes)?;
+        let senders = if bytes.is_empty() { Vec::new() } else { Vec::<QuerySender>::take(bytes)? };
+        queries.iter_mut().zip(senders).for_each(|(query, sender)| query.sender = sender);
+        Ok(Self(queries))
     }
 }
 
 binary_enum!(KillOutcome { 0 => Killed, 1 => AlreadyKilled, 2 => Unknown });
 
 /// Handles a request from another node. Returns `None` if this release cannot decode it.
-pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(cores: &Cores, started_wall_ns: i64, body: &[u8]) -> Option<Vec<u8>> {
     Some(match decode_prefix(body).ok()? {
-        NodeRequest::List => encode(&local_queries(cores).await.ok()),
+        NodeRequest::List => encode(&local_queries(cores).await.ok().map(QueryList)),
+        NodeRequest::UserUsage => encode(&UsageReport::local(cores, started_wall_ns).await.ok()),
         NodeRequest::Kill(id) => encode(&kill_local(cores, id).await.ok()),
         NodeRequest::ExchangeLate(request) => {
             encode(&late_points::exchange_on_all_cores(cores, &request).await)
@@ -142,12 +173,12 @@ impl ClusterQueries {
         let local_node = NodeId(self.cores.node());
         let has_others = meta.nodes.len() > 1;
         let others = meta.nodes.iter().filter(|node| node.id != local_node);
-        let requests = others.clone().map(|node| self.call::<Vec<QueryInfo>>(node.id, NodeRequest::List));
+        let requests = others.clone().map(|node| self.call::<QueryList>(node.id, NodeRequest::List));
         let mut running = RunningQueries { queries: Vec::new(), unreachable: Vec::new() };
         let mut queries_by_node = vec![(local_node, local_queries(&self.cores).await?)];
         for (node, queries) in others.zip(join_all(requests.collect()).await) {
             match queries {
-                Some(queries) => queries_by_node.push((node.id, queries)),
+                Some(QueryList(queries)) => queries_by_node.push((node.id, queries)),
                 None => running.unreachable.push(display_address(node).to_owned()),
             }
         }
@@ -161,10 +192,37 @@ impl ClusterQueries {
                 database: query.database,
                 duration_ns: query.duration_ns as i64,
                 status: if query.is_killed { "killed" } else { "running" },
+                sender: query.sender,
             }));
         }
         running.queries.sort_by_key(|query| (query.node.as_ref().map(|node| node.id), query.id));
         Ok(running)
+    }
+
+    /// See [`Environment::user_usage`](super::Environment::user_usage).
+    pub(crate) async fn user_usage(
+        &self,
+        meta: &ClusterMeta,
+        started_wall_ns: i64,
+    ) -> Result<(UsageReport, Vec<String>)> {
+        let mut total = UsageReport::local(&self.cores, started_wall_ns).await?;
+        let others: Vec<&NodeInfo> =
+            meta.nodes.iter().filter(|node| node.id.0 != self.cores.node()).collect();
+        if !others.is_empty() && !meta.supports(Feature::UserUsage) {
+            return Ok((total, vec!["only this node is counted until all nodes are upgraded".to_owned()]));
+        }
+        let requests = others.iter().map(|node| self.call::<UsageReport>(node.id, NodeRequest::UserUsage));
+        let mut warnings = Vec::new();
+        for (node, report) in others.iter().zip(join_all(requests.collect()).await) {
+            match report {
+                Some(report) => total.merge(&report),
+                None => {
+                    let node = display_address(node);
+                    warnings.push(format!("node {node} is unreachable: its requests are not counted"));
+                }
+            }
+        }
+        Ok((total, warnings))
     }
 
     pub(crate) async fn rejects(&self, meta: &ClusterMeta, database: &str) -> Result<Rejects> {
@@ -278,6 +336,23 @@ mod tests {
         for host in ["", "tw", "two:8086", "10.0.0"] {
             assert!(!node.has_address(host), "{host}");
         }
+    }
+
+    #[test]
+    fn lists_with_and_without_senders_are_compatible() {
+        let query = |user: Option<&str>| QueryInfo {
+            id: 1,
+            text: "SHOW QUERIES".to_owned(),
+            database: String::new(),
+            duration_ns: 2,
+            is_killed: false,
+            memory_bytes: 0,
+            sender: QuerySender { user: user.map(str::to_owned), ..QuerySender::default() },
+        };
+        let (current, released) = (encode(&QueryList(vec![query(Some("u"))])), encode(&vec![query(None)]));
+        assert_eq!(decode_prefix(&current), Ok(QueryList(vec![query(Some("u"))])));
+        assert_eq!(decode_prefix(&current), Ok(vec![query(None)]));
+        assert_eq!(decode_prefix(&released), Ok(QueryList(vec![query(None)])));
     }
 
     #[test]

@@ -1,23 +1,24 @@
 //! Dispatches a statement to its implementation.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
+use tidemark_influxql::{NAME_BYTES_MAX, ResolvedStatement};
 use tidemark_meta::{Command, DropTarget, Privilege, UserInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Series};
-use tidemark_query::{DataSource, show};
+use tidemark_query::{DataSource, Reject, show};
 
-use super::{Environment, ddl, delete, user};
+use super::{Environment, ddl, delete, token, user};
 
 /// Per-request state for executing statements.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
     /// The authenticated user, or `None` if authentication is not required.
-    pub user: Option<UserInfo>,
+    pub user: Option<Arc<UserInfo>>,
     /// The current time in nanoseconds since the Unix epoch.
     pub now: i64,
     /// Bytes of memory one statement may hold on each node.
@@ -39,6 +40,12 @@ impl Context {
 
     fn may_read(&self, database: &str) -> bool {
         self.user.as_ref().is_none_or(|user| user.is_authorized(Privilege::Read, database))
+    }
+
+    /// Returns whether the user sent a rejected line. A longer name is stored cut, so it may be another's.
+    fn has_sent(&self, reject: &Reject) -> bool {
+        let name = reject.sender.rsplit_once('@').map(|(name, _)| name);
+        self.user.as_ref().is_some_and(|user| user.name.len() <= NAME_BYTES_MAX && name == Some(&user.name))
     }
 }
 
@@ -116,8 +123,14 @@ pub(crate) async fn execute(
         }
         Statement::GrantAdmin { user } => user::set_admin(environment, user, true).await,
         Statement::RevokeAdmin { user } => user::set_admin(environment, user, false).await,
-        Statement::CreateToken { .. } | Statement::DropToken { .. } | Statement::ShowTokens { .. } => {
-            Err(QueryError::statement("not implemented"))
+        Statement::CreateToken { name, user, duration } => {
+            token::create(environment, user, name, *duration, context.now, sink).await
+        }
+        Statement::DropToken { name, user } => {
+            ddl::propose(environment, Command::DropToken { user: user.clone(), name: name.clone() }).await
+        }
+        Statement::ShowTokens { user } => {
+            token::show(&meta, user.as_deref(), &context.yield_budget, sink).await
         }
 
         Statement::Delete(statement) => delete::delete(statement, &request, source, environment).await,
@@ -136,7 +149,7 @@ pub(crate) async fn execute(
         Statement::DropLoss { id } => ddl::propose(environment, Command::AcknowledgeLoss { id: *id }).await,
 
         Statement::ShowMeasurements(statement) => {
-            show::measurements(statement, &request, source, &meta, context.user.as_ref(), sink).await
+            show::measurements(statement, &request, source, &meta, context.user.as_deref(), sink).await
         }
         Statement::ShowSeries(statement) => show::series(statement, &request, source, sink).await,
         Statement::ShowFieldKeys(statement) => show::field_keys(statement, &request, source, sink).await,
@@ -153,7 +166,7 @@ pub(crate) async fn execute(
         }
 
         Statement::ShowSeriesLimits => show::meta::series_limits(&meta, sink).await,
-        Statement::ShowDatabases => show::meta::databases(&meta, context.user.as_ref(), sink).await,
+        Statement::ShowDatabases => show::meta::databases(&meta, context.user.as_deref(), sink).await,
         Statement::ShowRetentionPolicies { .. } => {
             show::meta::retention_policies(&meta, request.required_database()?, sink).await
         }
@@ -172,20 +185,30 @@ pub(crate) async fn execute(
         Statement::ShowProblems => show::meta::problems(&environment.problems().await, sink).await,
         Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
 
-        Statement::ShowUserUsage | Statement::ShowQueries { is_full: true } => {
-            Err(QueryError::statement("not implemented"))
+        Statement::ShowUserUsage => {
+            let (report, warnings) = environment.user_usage().await?;
+            for warning in &warnings {
+                sink.message("warning", warning).await?;
+            }
+            report.show(&meta, sink).await
         }
-        Statement::ShowQueries { is_full: false } => {
+        Statement::ShowQueries { is_full } => {
             let mut running = environment.running_queries().await?;
             running.queries.retain(|query| context.may_read(&query.database));
+            if let Some(user) = context.user.as_ref().filter(|user| !user.admin) {
+                let others =
+                    running.queries.iter_mut().filter(|it| it.sender.user.as_ref() != Some(&user.name));
+                others.for_each(|query| query.sender = Default::default());
+            }
             for node in &running.unreachable {
                 let warning = format!("node {node} is unreachable: its queries are not listed");
                 sink.message("warning", &warning).await?;
             }
-            show::meta::queries(&running.queries, sink).await
+            show::meta::queries(&running.queries, *is_full, sink).await
         }
         Statement::ShowRejects { .. } => {
-            let listing = environment.rejects(resolved.database()).await?;
+            let mut listing = environment.rejects(resolved.database()).await?;
+            listing.rejects.retain(|it| context.may_read(&it.database) || context.has_sent(it));
             for node in &listing.unreachable {
                 let warning = format!("node {node} is unreachable: its rejected lines are not listed");
                 sink.message("warning", &warning).await?;

@@ -10,6 +10,7 @@ use tidemark_query::result::Series;
 use tidemark_query::show::meta::ClusterStatus;
 
 use super::cluster_queries::{Rejects, RunningQueries};
+use super::user_usage::UsageReport;
 
 /// The server operations that statements depend on.
 pub(crate) trait Environment {
@@ -53,6 +54,9 @@ pub(crate) trait Environment {
 
     /// Lists the running queries of all nodes.
     async fn running_queries(&self) -> Result<RunningQueries>;
+
+    /// Returns the usage of users on all nodes, and a warning for the nodes that it omits.
+    async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)>;
 
     /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
     async fn rejects(&self, database: &str) -> Result<Rejects>;

@@ -16,7 +16,9 @@ pub(crate) mod node_environment;
 pub(crate) mod node_status;
 pub(crate) mod normalize;
 mod statistics;
+mod token;
 mod user;
+pub(crate) mod user_usage;
 
 #[cfg(test)]
 mod tests;

@@ -14,6 +14,7 @@ use tidemark_query::show::meta::ClusterStatus;
 use super::Environment;
 use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
+use super::user_usage::UsageReport;
 use crate::auth::password;
 use crate::cluster::health::problems;
 use crate::cores::Cores;
@@ -27,7 +28,7 @@ pub(crate) struct NodeEnvironment {
     queries: ClusterQueries,
     peers: Peers,
     config: Rc<Config>,
-    started_wall_ns: i64,
+    pub(super) started_wall_ns: i64,
 }
 
 impl NodeEnvironment {
@@ -128,6 +129,10 @@ impl Environment for NodeEnvironment {
 
     async fn running_queries(&self) -> Result<RunningQueries> {
         self.queries.list(&self.meta()).await
+    }
+
+    async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)> {
+        self.queries.user_usage(&self.meta(), self.started_wall_ns).await
     }
 
     async fn rejects(&self, database: &str) -> Result<Rejects> {

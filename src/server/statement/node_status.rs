@@ -118,7 +118,8 @@ async fn queries(cores: &Cores) -> Value {
     let entries = local_queries(cores).await.unwrap_or_default().into_iter().map(|query| {
         json!({
             "id": query.id, "text": query.text, "database": query.database, "ns": query.duration_ns,
-            "killed": query.is_killed, "memory": query.memory_bytes,
+            "killed": query.is_killed, "memory": query.memory_bytes, "user": query.sender.user,
+            "token": query.sender.token, "address": query.sender.address, "dashboard": query.sender.dashboard,
         })
     });
     entries.collect()

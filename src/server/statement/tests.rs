@@ -11,9 +11,10 @@ use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{CollectingSink, Series};
 use tidemark_query::show::fixture::{FakeSource, format_result};
-use tidemark_query::show::meta::{ClusterStatus, RunningNode, RunningQuery};
+use tidemark_query::show::meta::{ClusterStatus, QuerySender, RunningNode, RunningQuery};
 
 use super::cluster_queries::{Rejects, RunningQueries};
+use super::user_usage::UsageReport;
 use super::*;
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.
@@ -51,7 +52,7 @@ impl Server {
     }
 
     fn execute_as(&self, text: &str, database: &str, user: Option<&str>) -> String {
-        let user = user.map(|user| self.meta().user(user).expect("no such user").clone());
+        let user = user.map(|user| Arc::clone(self.meta().users.by_name(user).expect("no such user")));
         let context = Context { user, now: 0, budget_bytes: 1 << 20, yield_budget: Default::default() };
         let mut sink = CollectingSink::default();
         let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
@@ -137,12 +138,17 @@ impl Environment for Server {
             database: "db0".into(),
             duration_ns,
             status: "running",
+            sender: QuerySender { user: Some(format!("u{id}")), ..QuerySender::default() },
         };
         let queries = vec![running(1, 9_123), running(2, 61_500_000_000)];
         Ok(RunningQueries {
             queries,
             unreachable: if self.is_clustered { vec!["h3:8088".to_owned()] } else { Vec::new() },
         })
+    }
+
+    async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)> {
+        Ok(Default::default())
     }
 
     async fn rejects(&self, _: &str) -> Result<Rejects> {
@@ -378,6 +384,20 @@ fn queries_are_listed_and_killed() {
         ("SHOW QUERIES", ": 1 SHOW QUERIES db0 9µs running, 2 SHOW QUERIES db0 1m1s running"),
         ("KILL QUERY 9999", "error: no such query id: 9999"),
     ]);
+}
+
+#[test]
+fn show_full_queries_names_other_senders_only_to_an_admin() {
+    let server = Server::new();
+    server.check(&[
+        ("CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES", ""),
+        ("CREATE USER u1 WITH PASSWORD 'x'", ""),
+        ("GRANT READ ON db0 TO u1", ""),
+    ]);
+    let named = |user| {
+        ["u1", "u2"].map(|name| server.execute_as("SHOW FULL QUERIES", "db0", Some(user)).contains(name))
+    };
+    assert_eq!([named("root"), named("u1")], [[true, true], [true, false]]);
 }
 
 #[test]

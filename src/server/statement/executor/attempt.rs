@@ -4,21 +4,22 @@
 //! [`execute`].
 
 use std::pin::pin;
+use std::sync::Arc;
 
-use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{SelectStatement, Statement};
 use tidemark_influxql::display::rfc3339;
 use tidemark_memory::Reservation;
-use tidemark_meta::UserInfo;
 use tidemark_model::TimeRange;
 use tidemark_query::StatementContext;
 use tidemark_query::context::QueryContext;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::ResultSink;
+use tidemark_runtime::PlainError;
 
+use super::Executor;
+use super::job::{Job, Stage};
 use super::kind::{proposes_command, reads_cluster_state, waits_for_leases};
-use super::{Executor, RequestContext};
 use crate::auth::privilege;
 use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
@@ -40,14 +41,13 @@ impl Executor {
     /// Runs a statement once it has memory, and again if it needs to wait for more or a replica has failed.
     pub(super) async fn run_in_turn(
         &self,
-        resolved: &ResolvedStatement,
-        request: &RequestContext,
-        kept: Option<&KeptWindows>,
+        job: &Job<'_>,
         context: &StatementContext,
         started_ns: u64,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
-        let mut admission = Admission::new(&self.0.cores, resolved.original(), request, started_ns);
+        let statement = job.resolved.original();
+        let mut admission = Admission::new(&self.0.cores, statement, job.request, started_ns);
         let (mut next_grant, failed_nodes) = (admission.try_admit(), FailedNodes::default());
         loop {
             let grant = match next_grant.take() {
@@ -59,8 +59,7 @@ impl Executor {
             sink.attach(cores.charge());
             failed_nodes.begin_attempt();
             let result = {
-                let attempt =
-                    pin!(self.attempt(resolved, request, kept, context, &cores, &failed_nodes, sink));
+                let attempt = pin!(self.attempt(job, context, &cores, &failed_nodes, sink));
                 until_canceled(&context.query, attempt).await
             };
             // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
@@ -68,7 +67,7 @@ impl Executor {
             context.query.attach(Reservation::default());
             let may_start_over = match result {
                 Err(QueryError::Overloaded) => admission.give_back(grant),
-                Err(_) if may_fail_over(resolved.original(), &failed_nodes, &cores) => {
+                Err(_) if may_fail_over(statement, &failed_nodes, &cores) => {
                     next_grant = Some(grant);
                     true
                 }
@@ -82,17 +81,20 @@ impl Executor {
 
     async fn attempt(
         &self,
-        resolved: &ResolvedStatement,
-        request: &RequestContext,
-        kept: Option<&KeptWindows>,
+        job: &Job<'_>,
         context: &StatementContext,
         cores: &Cores,
         failed_nodes: &FailedNodes,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
-        let (inner, statement) = (&*self.0, resolved.original());
+        let (inner, request, statement) = (&*self.0, job.request, job.resolved.original());
         if let Some(reason) = cores.fence_reason() {
             return Err(QueryError::statement(reason.to_owned()));
+        }
+        // `APPEND` allows this for its own database. A proposal could undo a concurrent drop.
+        if matches!(statement, Statement::CreateDatabase(_)) && request.user().is_some_and(|user| !user.admin)
+        {
+            return Ok(());
         }
         let mut charge = cores.charge();
         charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
@@ -105,9 +107,12 @@ impl Executor {
             Box::pin(inner.cores.require_current_meta()).await?;
             // The request may have been authorized before this node learned of a revocation.
             let meta = cores.view().current();
-            if let Some(user) = request.user.as_ref().filter(|_| meta.nodes.len() > 1) {
-                privilege::authorize(std::slice::from_ref(resolved), meta.user(&user.name), &meta)
-                    .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
+            if let Some(caller) = request.caller().filter(|_| meta.nodes.len() > 1) {
+                let user = caller.current_user(&meta, cores.runtime().wall_ns()).map_err(PlainError::new);
+                user.and_then(|user| {
+                    privilege::authorize(std::slice::from_ref(job.resolved), Some(user), &meta)
+                })
+                .map_err(|reason| job.deny(&reason))?;
             }
         }
         // A draining node may have been removed already, and nobody waits for the lease of such a node.
@@ -115,10 +120,16 @@ impl Executor {
             && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
         let members: Option<Vec<_>> = waits_for_leases(statement)
             .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
-        match self
-            .run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &mut source, sink)
-            .await
-        {
+        let result = self.run_with_meta_retry(job, context, &mut source, sink).await;
+        // Both can fail in the same way before and after their first change.
+        let may_be_partial = match statement {
+            Statement::Select(_) => cores.account().is_committed(),
+            other => matches!(other, Statement::DropShard { .. }),
+        };
+        if result.is_ok() || may_be_partial {
+            job.reach(Stage::MayHaveChanged);
+        }
+        match result {
             Err(QueryError::Overloaded) => return Err(QueryError::Overloaded),
             Err(error) if may_fail_over(statement, failed_nodes, cores) => return Err(error),
             // The queued rows come before the statement's error.
@@ -137,20 +148,18 @@ impl Executor {
     /// it changed, so that stale metadata never causes that error.
     async fn run_with_meta_retry(
         &self,
-        statement: &ResolvedStatement,
-        user: Option<&UserInfo>,
-        kept: Option<&KeptWindows>,
+        job: &Job<'_>,
         context: &StatementContext,
         source: &mut FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
-        match self.run(statement, user, kept, context, source, sink).await {
+        match self.run(job, context, source, sink).await {
             // A change has caught up already, and a second run could give its names another meaning.
-            Err(error @ QueryError::NotFound(_)) if !proposes_command(statement.original()) => {
+            Err(error @ QueryError::NotFound(_)) if !proposes_command(job.resolved.original()) => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
-                    true => self.run(statement, user, kept, context, source, sink).await,
+                    true => self.run(job, context, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -160,19 +169,17 @@ impl Executor {
 
     async fn run(
         &self,
-        statement: &ResolvedStatement,
-        user: Option<&UserInfo>,
-        kept: Option<&KeptWindows>,
+        job: &Job<'_>,
         context: &StatementContext,
         source: &mut FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         source.bind_names();
-        let (inner, source) = (&*self.0, &*source);
-        privilege::reauthorize(statement, user, &source.names())
-            .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
+        let (inner, statement, source) = (&*self.0, job.resolved, &*source);
+        privilege::reauthorize(statement, job.request.user(), &source.names()).map_err(|it| job.deny(&it))?;
+        job.reach(Stage::Started);
         match statement.statement() {
-            Statement::Select(select) => self.select(select, kept, context, source, sink).await,
+            Statement::Select(select) => self.select(select, job.kept, context, source, sink).await,
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &source.names())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
@@ -184,7 +191,7 @@ impl Executor {
                     check_clock(delete, inner.cores.now_at(now).observed)?;
                 }
                 let context = Context {
-                    user: user.cloned(),
+                    user: job.request.caller().map(|caller| Arc::clone(&caller.user)),
                     now,
                     budget_bytes: inner.limits.budget_bytes,
                     yield_budget: Default::default(),

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
 use tidemark_influxql::ast::Statement;
+use tidemark_influxql::redact_tokens;
 
 /// Maximum length of a statement in query listings and logs.
 const DISPLAY_BYTES_MAX: usize = 16 << 10;
@@ -11,12 +12,15 @@ const DISPLAY_BYTES_MAX: usize = 16 << 10;
 /// Most statements of a dashboard are shorter than this.
 const TYPICAL_DISPLAY_BYTES: usize = 256;
 
-/// Formats a statement for listings and logs, without passwords and truncated if it is long.
+/// Formats a statement for listings and logs, without secrets and truncated if it is long.
 pub(crate) fn display_text(statement: &Statement) -> String {
     let mut text = TruncatingWriter(String::with_capacity(TYPICAL_DISPLAY_BYTES));
     // The writer returns an error to stop formatting at the limit.
     let _ = write!(text, "{statement}");
-    text.0
+    match redact_tokens(&text.0) {
+        Cow::Borrowed(_) => text.0,
+        Cow::Owned(redacted) => redacted,
+    }
 }
 
 /// Cuts `text` off after `bytes_max`, and then appends an ellipsis.

@@ -2,7 +2,8 @@
 
 use tidemark_influxql::ast::{self, Statement};
 
-/// Returns whether a statement modifies data or metadata. Such statements produce a warning in GET requests.
+/// Returns whether a statement modifies data or metadata. Such statements are audited, and produce a warning
+/// in GET requests.
 pub(crate) fn is_mutation(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
@@ -36,7 +37,35 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | DropServer { .. }
         | DropLoss { .. }
         | KillQuery { .. } => true,
-        _ => false,
+        // There is no wildcard, so that a new statement cannot escape the audit log by default.
+        Explain(_)
+        | ShowMeasurements(_)
+        | ShowSeries(_)
+        | ShowFieldKeys(_)
+        | ShowTagKeys(_)
+        | ShowTagValues(_)
+        | ShowCardinality(_)
+        | ShowDatabases
+        | ShowRetentionPolicies { .. }
+        | ShowSeriesLimits
+        | ShowDatabaseUsage
+        | ShowMeasurementUsage { .. }
+        | ShowUsers
+        | ShowGrants { .. }
+        | ShowTokens { .. }
+        | ShowUserUsage
+        | ShowContinuousQueries
+        | ShowSubscriptions
+        | ShowShards
+        | ShowShardGroups
+        | ShowServers
+        | ShowLoss
+        | ShowProblems
+        | ShowReplication
+        | ShowRejects { .. }
+        | ShowQueries { .. }
+        | ShowStats { .. }
+        | ShowDiagnostics { .. } => false,
     }
 }
 
@@ -61,7 +90,9 @@ pub(super) fn reads_cluster_state(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(_) => true,
-        ShowQueries { .. } | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => false,
+        ShowQueries { .. } | ShowUserUsage | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => {
+            false
+        }
         _ => !is_mutation(statement),
     }
 }

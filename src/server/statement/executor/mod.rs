@@ -1,11 +1,13 @@
 //! Runs statements on this core. This is the entry point for both HTTP queries and continuous queries.
 //!
 //! Each statement is registered with the tracker, which serves SHOW QUERIES and KILL QUERY, and runs under
-//! the configured limits. [`attempt`] gets it memory and executes it, and [`record`] accounts for it
-//! afterward. Results are streamed to the sink in chunks.
+//! the configured limits. [`attempt`] gets it memory and executes it, [`record`] accounts for it
+//! afterward, and [`audit`] logs it if it makes a change. Results are streamed to the sink in chunks.
 
 mod attempt;
+mod audit;
 mod display;
+mod job;
 mod kind;
 mod record;
 mod request;
@@ -20,7 +22,7 @@ use tidemark_config::Config;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
 use tidemark_query::context::{CancelReason, QueryContext};
-use tidemark_query::error::Result;
+use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::ResultSink;
 use tidemark_query::{Limits, StatementContext};
@@ -31,6 +33,8 @@ use super::delete::coordinator::Deletes;
 use super::node_environment::NodeEnvironment;
 use super::node_status::ReportCollector;
 use super::statistics::Statistics;
+use super::user_usage::UsageCounters;
+use crate::auth::audit::{AuditLog, Outcome};
 use crate::cluster::replication::type_recheck::recheck_types;
 use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
@@ -39,6 +43,8 @@ use crate::read::FanOut;
 use crate::read::remote::Peers;
 use crate::read::tracker::{AdmissionClass, Tracker};
 use crate::write::{WriteBackend, Writer};
+use audit::StatementAudit;
+use job::Job;
 use record::Finished;
 
 pub(crate) use display::display_text;
@@ -58,6 +64,8 @@ struct Inner {
     writer: Rc<Writer<WriteBackend>>,
     tracker: Tracker,
     statistics: Statistics,
+    usage: Rc<UsageCounters>,
+    audit: AuditLog,
     reports: ReportCollector,
     limits: Limits,
     /// `query-timeout`, or `None` for no limit.
@@ -106,6 +114,8 @@ impl Executor {
             ),
             reports: ReportCollector::new(cores.clone(), peers.clone()),
             statistics: Statistics::new(cores.memory().statements),
+            usage: Rc::default(),
+            audit: AuditLog::new(config.logging.audit_enabled, cores.runtime().clone()),
             peers,
             deletes,
             writer,
@@ -142,6 +152,16 @@ impl Executor {
         self.0.statistics.list(self.0.cores.runtime().wall_ns() / 1_000_000)
     }
 
+    /// Returns this core's counters per user. The listeners add the points that they accept.
+    pub(crate) fn usage(&self) -> &Rc<UsageCounters> {
+        &self.0.usage
+    }
+
+    /// Returns this core's audit log. The listeners add the requests that do not reach the executor.
+    pub(crate) fn audit(&self) -> &AuditLog {
+        &self.0.audit
+    }
+
     /// Returns the collector of node reports for the console.
     pub(crate) fn reports(&self) -> &ReportCollector {
         &self.0.reports
@@ -163,6 +183,7 @@ impl Executor {
 
     /// Notifies the executor that this core has newer cluster metadata.
     pub fn meta_changed(&self) {
+        self.0.usage.prune(&self.0.cores.view().current().users);
         if self.0.cores.this() == 0 {
             self.0.deletes.spawn_catch_up();
         }
@@ -185,7 +206,7 @@ impl Executor {
     /// Handles another node's request about this one, such as listing its queries. Returns `None` if the
     /// request cannot be decoded.
     pub(crate) async fn serve_node_request(&self, body: &[u8]) -> Option<Vec<u8>> {
-        cluster_queries::serve(&self.0.cores, body).await
+        cluster_queries::serve(&self.0.cores, self.0.environment.started_wall_ns, body).await
     }
 
     /// Executes one statement and writes its result to `sink`. Dropping the future cancels the statement on
@@ -208,26 +229,39 @@ impl Executor {
         sink: &'a mut dyn ResultSink,
     ) -> Pin<Box<dyn Future<Output = Result<()>> + 'a>> {
         // Without the box, each caller's codegen unit would compile all statements again.
-        Box::pin(self.admit_and_run(resolved, request, kept, sink))
+        Box::pin(self.audit_and_run(Job::new(resolved, request, kept), sink))
     }
 
-    async fn admit_and_run(
-        &self,
-        resolved: &ResolvedStatement,
-        request: &RequestContext,
-        kept: Option<&KeptWindows>,
-        sink: &mut dyn ResultSink,
-    ) -> Result<()> {
-        let (inner, statement) = (&*self.0, resolved.original());
+    async fn audit_and_run(&self, job: Job<'_>, sink: &mut dyn ResultSink) -> Result<()> {
+        let audit = StatementAudit::begin(&self.0.audit, &self.0.cores, &job);
+        let result = self.admit_and_run(&job, sink).await;
+        if let Some(mut audit) = audit {
+            audit.finish(&result);
+        }
+        match (job.resolved.original(), &result) {
+            // Repeating the statement, as clients do after an overload, would not return the lost secret.
+            (Statement::CreateToken { .. }, Err(error))
+                if job.outcome(&result) == Outcome::Unknown && *error != QueryError::Aborted =>
+            {
+                Err(QueryError::statement(format!("{error}; the token may exist: drop it before you retry")))
+            }
+            _ => result,
+        }
+    }
+
+    async fn admit_and_run(&self, job: &Job<'_>, sink: &mut dyn ResultSink) -> Result<()> {
+        let (inner, request, statement) = (&*self.0, job.request, job.resolved.original());
         let runtime = inner.cores.runtime();
         let query_context = QueryContext::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
         let admission = match statement {
             Statement::ShowQueries { .. } | Statement::KillQuery { .. } => AdmissionClass::Exempt,
-            _ if request.user.as_ref().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
+            _ if request.user().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
             _ => AdmissionClass::Normal,
         };
-        let tracked = inner.tracker.begin(&request.database, query_context.clone(), started_ns, admission)?;
+        let client = request.client.clone();
+        let tracked =
+            inner.tracker.begin(&request.database, client, query_context.clone(), started_ns, admission)?;
         let text = LazyCell::new(|| Rc::<str>::from(display_text(statement)));
         if admission == AdmissionClass::Exempt {
             // Other statements format their text only once they have to wait. Set it now here, because SHOW
@@ -249,7 +283,7 @@ impl Executor {
             query: query_context.clone(),
             wants_advice: request.wants_advice,
         };
-        let execution = pin!(self.run_in_turn(resolved, request, kept, &context, started_ns, sink));
+        let execution = pin!(self.run_in_turn(job, &context, started_ns, sink));
         let deadline = async {
             if let Some(timeout) = inner.timeout {
                 runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;

@@ -1,8 +1,12 @@
 //! The settings of the request that a statement belongs to.
 
+use std::sync::Arc;
+
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
 use tidemark_meta::UserInfo;
+
+use crate::auth::caller::{Caller, Client};
 
 /// Settings that apply to all statements of a request.
 #[derive(Debug, Clone, Default)]
@@ -11,8 +15,8 @@ pub struct RequestContext {
     /// statement; execution does not read names from here.
     pub database: String,
     pub retention_policy: String,
-    /// The authenticated user, or `None` if authentication is not required.
-    pub user: Option<UserInfo>,
+    /// `None` for the server's own statements, which are neither authorized, audited nor counted for a user.
+    pub client: Option<Arc<Client>>,
     /// Set for GET requests, in which mutating statements produce a warning.
     pub read_only: bool,
     /// Monotonic arrival time of the request, whose statements share one `query-timeout`. If `None`, each
@@ -30,6 +34,15 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Returns `None` if authentication is not required.
+    pub(crate) fn caller(&self) -> Option<&Caller> {
+        self.client.as_ref()?.caller.as_ref()
+    }
+
+    pub(crate) fn user(&self) -> Option<&UserInfo> {
+        self.client.as_ref()?.user()
+    }
+
     /// Fills in the request's default database and retention policy, so that authorization and execution see
     /// the same names.
     pub fn resolve(&self, statement: Statement) -> ResolvedStatement {
