@@ -1,8 +1,8 @@
 //! Authentication for line protocol over TCP.
 //!
-//! The first line of a connection must be `# auth user:password`. Because that is a line protocol comment, a
-//! client can send it to any server. On success the server sends nothing. On failure it sends the error and
-//! closes the connection.
+//! The first line of a connection must be `# auth user:password` or `# auth token`. Because that is a line
+//! protocol comment, a client can send it to any server. On success the server sends nothing. On failure it
+//! sends the error and closes the connection.
 
 use std::io;
 use std::rc::Rc;
@@ -10,16 +10,25 @@ use std::time::Duration;
 
 use futures_lite::AsyncReadExt;
 use tidemark_line_protocol::BYTE_ORDER_MARK;
-use tidemark_meta::{ClusterMeta, Privilege};
+use tidemark_meta::{ClusterMeta, UserInfo};
 use tidemark_net::budget::{Budget, Usage};
-use tidemark_net::socket::BoxStream;
+use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::{LocalFuture, PlainError, Runtime};
 
 use super::closing_error;
+use crate::auth::caller::Caller;
 use crate::write::WriteRequest;
 
-/// Checks that a user and password are authorized to write. The error is sent to the client.
-pub(crate) type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), PlainError>>>;
+/// Checks that credentials are valid and authorized to write. The error is sent to the client.
+pub(crate) type Authenticator = Rc<dyn Fn(Peer, LoginLine) -> LocalFuture<Result<Caller, PlainError>>>;
+
+/// The credentials in the first line.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LoginLine {
+    /// If `None`, the secret can only be a token.
+    pub user: Option<String>,
+    pub secret: String,
+}
 
 /// The maximum length of the first line.
 const LINE_BYTES_MAX: usize = 4 << 10;
@@ -27,22 +36,22 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 /// A client that has not sent its credentials within this time is disconnected.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads the first line and authenticates it. Returns the user name and any bytes read past that line.
+/// Reads the first line and authenticates it. Returns the caller and any bytes read past that line.
 pub(crate) async fn login(
     stream: &mut BoxStream,
     authenticate: &Authenticator,
     budget: &Budget,
     runtime: &Runtime,
-) -> io::Result<(String, Vec<u8>)> {
+) -> io::Result<(Caller, Vec<u8>)> {
     let _charge = budget.charge(Usage::Buffer, LINE_BYTES_MAX);
     let received = runtime.timeout(LOGIN_TIMEOUT, read_first_line(stream)).await;
     let (line, rest) = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
     let result = match parse_credentials(&line) {
-        Some((user, password)) => authenticate(user.clone(), password).await.map(|()| user),
+        Some(credentials) => authenticate(stream.peer(), credentials).await,
         None => Err("unable to parse authentication credentials".into()),
     };
     let error = match result {
-        Ok(user) => return Ok((user, rest)),
+        Ok(caller) => return Ok((caller, rest)),
         Err(error) => error,
     };
     // The client may have left already.
@@ -52,17 +61,24 @@ pub(crate) async fn login(
     Err(io::Error::new(kind, error))
 }
 
-/// Checks that `user` may write a batch. The listener's database name may have been given to another database
-/// since the login.
+/// Checks that `caller` may write a batch. Since the login, its token may have been dropped, and the
+/// listener's database name may have been given to another database.
 pub(crate) fn reauthorize(
-    user: &str,
+    caller: &Caller,
     request: &WriteRequest<'_>,
     meta: &ClusterMeta,
 ) -> Result<(), PlainError> {
     let database = request.destination(meta).map_or(request.database, |(database, _)| database.name.as_str());
-    match meta.user(user).is_some_and(|user| user.is_authorized(Privilege::Write, database)) {
+    authorize(caller.current_user(meta, request.now).map_err(PlainError::new)?, database)
+}
+
+pub(crate) fn authorize(user: &UserInfo, database: &str) -> Result<(), PlainError> {
+    match user.may_append(database) {
         true => Ok(()),
-        false => Err(format!("\"{user}\" user is not authorized to write to database \"{database}\"").into()),
+        false => {
+            Err(format!("\"{}\" user is not authorized to write to database \"{database}\"", user.name)
+                .into())
+        }
     }
 }
 
@@ -86,13 +102,13 @@ async fn read_first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>
     }
 }
 
-/// Parses `# auth user:password`.
-fn parse_credentials(line: &[u8]) -> Option<(String, String)> {
+/// Parses `# auth user:password` or `# auth token`.
+fn parse_credentials(line: &[u8]) -> Option<LoginLine> {
     let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
     let text = std::str::from_utf8(line).ok()?.trim_end_matches(['\r', '\n']);
     let text = text.strip_prefix('#')?.trim_start().strip_prefix("auth ")?;
-    let (user, password) = text.split_once(':')?;
-    Some((user.to_owned(), password.to_owned()))
+    let (user, secret) = text.split_once(':').map_or((None, text.trim()), |(user, rest)| (Some(user), rest));
+    Some(LoginLine { user: user.map(str::to_owned), secret: secret.to_owned() })
 }
 
 #[cfg(test)]
@@ -101,12 +117,16 @@ mod tests {
 
     #[test]
     fn credentials_are_parsed_from_the_first_line() {
-        let pair = |user: &str, password: &str| Some((user.to_owned(), password.to_owned()));
+        let pair =
+            |user: &str, secret: &str| Some(LoginLine { user: Some(user.into()), secret: secret.into() });
         assert_eq!(parse_credentials(b"# auth me:se:cret \r\n"), pair("me", "se:cret "));
         assert_eq!(parse_credentials(b"#auth me:\n"), pair("me", ""));
         assert_eq!(parse_credentials(b"\xef\xbb\xbf# auth me:x\r\n"), pair("me", "x"));
         assert_eq!(parse_credentials(b"m v=1\n"), None);
-        assert_eq!(parse_credentials(b"# auth me\n"), None);
+        assert_eq!(
+            parse_credentials(b"# auth token \n"),
+            Some(LoginLine { user: None, secret: "token".into() })
+        );
         assert_eq!(parse_credentials(b"# auth \xff:x\n"), None);
     }
 
@@ -124,15 +144,20 @@ mod tests {
             let (mut client, server) = pair(1, Faults::default());
             let runtime = simulation.runtime();
             let actual = simulation.block_on(async move {
-                let authenticate: Authenticator = Rc::new(|user, password| {
-                    let is_valid = (user.as_str(), password.as_str()) == ("me", "right");
-                    Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".into()) })
+                let authenticate: Authenticator = Rc::new(|_, line: LoginLine| {
+                    let user = UserInfo { name: line.user.unwrap_or_default(), ..UserInfo::default() };
+                    let caller = (line.secret == "right").then(|| Caller::verified(user.into()));
+                    Box::pin(async move { caller.ok_or_else(|| "no".into()) })
                 });
                 client.write_all(input.as_bytes()).await.expect("failed to send to the server");
                 let mut server: BoxStream = Box::new(server);
                 login(&mut server, &authenticate, &Budget::unlimited(), &runtime).await
             });
-            assert_eq!(actual.map_err(|_| ()), expected, "{input:?}");
+            assert_eq!(
+                actual.map(|(caller, rest)| (caller.user.name.clone(), rest)).map_err(|_| ()),
+                expected,
+                "{input:?}"
+            );
         }
     }
 
@@ -145,14 +170,17 @@ mod tests {
         retried.begin_attempt(&backend.metadata());
         backend.rename_and_reuse_name();
         let mut meta = ClusterMeta::clone(&backend.metadata());
-        meta.users = tidemark_meta::Users::from_iter([tidemark_meta::UserInfo {
+        meta.users = tidemark_meta::Users::from_iter([UserInfo {
             name: "me".into(),
-            privileges: vec![tidemark_meta::Grant::new("old", Privilege::Write)],
+            privileges: vec![tidemark_meta::Grant::new("old", tidemark_meta::Privilege::Write)],
             ..Default::default()
         }]);
         for (mut batch, expected) in [(retried, true), (request(""), false)] {
             batch.begin_attempt(&meta);
-            assert_eq!(reauthorize("me", &batch, &meta).is_ok(), expected);
+            assert_eq!(
+                reauthorize(&Caller::verified(meta.users[0].clone()), &batch, &meta).is_ok(),
+                expected
+            );
         }
     }
 }

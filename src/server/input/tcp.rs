@@ -25,7 +25,9 @@ use super::error_count::ErrorCount;
 use super::reader::{Input, LineReader};
 use super::shutdown::Shutdown;
 use super::{closing_error, login};
-use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
+use crate::auth::caller::Caller;
+use crate::statement::user_usage::UsageCounters;
+use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, WriteSummary, Writer};
 
 /// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -56,6 +58,7 @@ pub(crate) struct TcpInput<B> {
     pub budget: Budget,
     pub errors: ErrorCount,
     pub writer: Rc<Writer<B>>,
+    pub usage: Rc<UsageCounters>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
     pub settings: Settings,
@@ -75,8 +78,8 @@ pub(crate) struct ConnectionStats {
 /// Received bytes that have not been written yet.
 #[derive(Default)]
 struct LineBuffer {
-    /// The authenticated user, or empty if authentication is disabled.
-    user: String,
+    /// `None` if authentication is disabled.
+    caller: Option<Caller>,
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that consists of complete, non-empty lines.
     complete_len: usize,
@@ -144,11 +147,12 @@ impl<B: Backend> TcpInput<B> {
         let mut buffer = LineBuffer::default();
         if let Some(authenticate) = &self.authenticator {
             let login = Box::pin(login::login(&mut stream, authenticate, &self.budget, &self.runtime));
-            (buffer.user, buffer.bytes) = login.await.inspect_err(|error| {
+            let (caller, rest) = login.await.inspect_err(|error| {
                 if error.kind() == io::ErrorKind::PermissionDenied {
                     self.errors.record();
                 }
             })?;
+            (buffer.caller, buffer.bytes) = (Some(caller), rest);
         }
         let mut reader = LineReader::new(stream, LINE_BYTES_MAX, &self.budget, &self.shutdown, &self.runtime);
         let mut unacked_lines = 0;
@@ -244,8 +248,8 @@ impl<B: Backend> TcpInput<B> {
         let written = loop {
             let meta = self.writer.backend().metadata();
             request.begin_attempt(&meta);
-            if self.authenticator.is_some()
-                && let Err(error) = login::reauthorize(&buffer.user, &request, &meta)
+            if let Some(caller) = &buffer.caller
+                && let Err(error) = login::reauthorize(caller, &request, &meta)
             {
                 break Err(WriteError::Failed(error.into()));
             }
@@ -255,27 +259,22 @@ impl<B: Backend> TcpInput<B> {
                 written => break written,
             }
         };
-        let senders = || Senders::single(&buffer.user, reader.stream.peer());
+        let user = buffer.caller.as_ref().map(|caller| &*caller.user);
+        let points = accepted_points(&written);
+        self.usage.add_points(user, points);
+        stats.points += points;
+        let senders = || Senders::single(user.map_or("", |user| &user.name), reader.stream.peer());
         self.writer.rejects.record_lines(&request, &written, lines, senders);
         stats.lines += buffer.lines as u64;
         stats.batches += 1;
         *unacked_lines += buffer.lines as u64;
         buffer.consume_batch();
-        let error = match written {
-            Ok(written) => {
-                stats.points += written.points;
-                return Ok(());
-            }
-            Err(error) => error,
-        };
+        let Err(error) = written else { return Ok(()) };
         self.errors.record();
         let bytes_max = if self.budget.is_ample() { ERROR_BYTES_MAX } else { SHORT_ERROR_BYTES_MAX };
         let mut text = format_error_lines(&error, bytes_max);
         text.push('\n');
         let is_fatal = !matches!(error, WriteError::Unparsable(_) | WriteError::Partial { .. });
-        if let WriteError::Partial { written, .. } = error {
-            stats.points += written;
-        }
         // The client may never read the text, so hold nothing else.
         drop(error);
         text.shrink_to_fit();
@@ -289,6 +288,14 @@ impl<B: Backend> TcpInput<B> {
         stream.flush().await?;
         stats.lines_rejected += text.lines().count() as u64;
         Ok(())
+    }
+}
+
+fn accepted_points(written: &Result<WriteSummary, WriteError>) -> u64 {
+    match written {
+        Ok(summary) => summary.points,
+        Err(WriteError::Partial { written, .. }) => *written,
+        Err(_) => 0,
     }
 }
 
@@ -376,6 +383,7 @@ mod tests {
                 errors: ErrorCount::default(),
                 budget: Budget::unlimited(),
                 writer: Rc::new(Writer::new(fake_backend(0))),
+                usage: Rc::default(),
                 runtime: simulation.runtime(),
                 shutdown: Shutdown::new(simulation.runtime()),
                 settings,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_lite::Future;
 use tidemark_config::Config;
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{Command, MetaError, Privilege};
+use tidemark_meta::{Command, MetaError};
 use tidemark_net::budget::Usage;
 use tidemark_net::socket::system::{SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
@@ -21,6 +21,7 @@ use tidemark_runtime::{ErrorContext, PlainError, Priority};
 use super::accept::{ACCEPT_RETRY_DELAY, charge_socket, make_room, open};
 use super::bind_retry::{Transport, bind_listener};
 use super::services::Services;
+use super::tcp_login::authenticator;
 use super::tls::certificates::ActiveCertificates;
 use crate::cores::{TaggedStats, counters};
 use crate::input::batch::{self, BatchCounters, Batcher};
@@ -30,7 +31,7 @@ use crate::input::collectd::{self, TypesDb};
 use crate::input::error_count::ErrorCount;
 use crate::input::graphite::template::Templates;
 use crate::input::shutdown::Shutdown;
-use crate::input::{graphite, login, opentsdb, tcp, udp};
+use crate::input::{graphite, opentsdb, tcp, udp};
 use crate::write::Consistency;
 
 /// The delay between attempts to create a listener's database, each of which logs a warning.
@@ -244,6 +245,7 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
         shutdown: Rc::clone(shutdown),
         authenticator: services.config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
         writer: Rc::clone(&services.writer),
+        usage: Rc::clone(services.executor.usage()),
         runtime: services.cores.runtime().clone(),
         settings,
     });
@@ -507,25 +509,6 @@ fn ensure_database(services: &Services, name: &str, (pending, finished): Creatio
         drop(pending);
     });
     finished
-}
-
-/// Returns a login check that uses the HTTP users and requires write privilege on `database`.
-fn authenticator(services: &Rc<Services>, database: &str) -> login::Authenticator {
-    let (services, database) = (Rc::clone(services), database.to_owned());
-    Rc::new(move |user, password| {
-        let (services, database) = (Rc::clone(&services), database.clone());
-        Box::pin(async move {
-            let result = services.credentials.check(&services.cores, &user, password).await;
-            match result.map_err(PlainError::new)? {
-                user if user.is_authorized(Privilege::Write, &database) => Ok(()),
-                user => Err(format!(
-                    "\"{}\" user is not authorized to write to database \"{database}\"",
-                    user.name
-                )
-                .into()),
-            }
-        })
-    })
 }
 
 fn precision(token: &str) -> Result<Precision, PlainError> {

@@ -23,6 +23,7 @@ pub mod rpc_listener;
 pub mod services;
 mod shutdown;
 mod sockets;
+mod tcp_login;
 mod tls;
 mod waiting;
 
