@@ -8,13 +8,15 @@ use std::cell::RefCell;
 use std::fmt::Write as _;
 
 use http::Response;
-use http::header::{self, HeaderName};
+use http::header;
 use percent_encoding::utf8_percent_encode;
 use tidemark_influxql::{
-    REDACTED, has_secret_clause, is_secret_parameter, parse_query, redact_query, redact_url,
+    REDACTED, has_secret_clause, is_secret_parameter, parse_query, redact_query, redact_tokens, redact_url,
 };
 use tidemark_net::http1::{ESCAPED_IN_PARAMETERS, ResponseBody, response_length};
 
+use super::credentials::username_from_header;
+use super::head::FORWARDED_FOR;
 use super::log_queue::{LogQueue, truncated};
 use super::parameters::decode;
 use super::parameters::trim_query;
@@ -34,8 +36,6 @@ const PARSED_BYTES_MAX: usize = 1 << 10;
 
 /// Enough for the line of a write.
 const TYPICAL_LINE_BYTES: usize = 256;
-
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The parameters that the API reads, starting with the common ones.
 #[rustfmt::skip]
@@ -104,9 +104,11 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
 }
 
 fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_ns: u64) -> String {
-    let user = match head.parameters.get("u") {
-        "" => super::credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
-        user => loggable_user(user),
+    // A token ignores the name that comes with it.
+    let user = match (head.logged_caller(), head.parameters.get("u")) {
+        (Some(caller), _) => caller.user.name.clone(),
+        (None, "") => loggable_user(&username_from_header(&head.parts.headers).unwrap_or_default()),
+        (None, user) => loggable_user(user),
     };
     let (redactor, mut number) = (Redactor::for_request(head), itoa::Buffer::new());
     let mut line = String::with_capacity(TYPICAL_LINE_BYTES);
@@ -125,8 +127,14 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_
         line.extend([" \"", &or_dash(text), "\""]);
     }
     let request_id = prefix(head.request_id.to_str().unwrap_or("-"));
-    line.extend([" ", request_id, " ", number.format(elapsed_ns / 1000), "\n"]);
-    line
+    // The ID is not quoted, so with spaces it could imitate the fields of another log.
+    line.push(' ');
+    line.extend(request_id.chars().map(|c| if c.is_ascii_whitespace() { '_' } else { c }));
+    line.extend([" ", number.format(elapsed_ns / 1000), "\n"]);
+    match redact_tokens(&line) {
+        Cow::Borrowed(_) => line,
+        Cow::Owned(redacted) => redacted,
+    }
 }
 
 fn or_dash(text: &str) -> Cow<'_, str> {
@@ -151,9 +159,19 @@ fn format_form(parameters: &Parameters, redactor: &Redactor) -> String {
     format!(" {{{}}}", truncated(text, TARGET_BYTES_MAX))
 }
 
-/// Returns a `u` parameter without the password that a client may have appended to it.
+/// Returns a `u` parameter without tokens, and without a password that was appended to it.
 pub(super) fn loggable_user(user: &str) -> String {
-    redact_after(user, b":=")
+    redact_after(&redact_tokens(prefix(user)), b":=")
+}
+
+/// Returns a path without secrets. Without its `?`, the query string is a part of the path.
+pub(super) fn loggable_path(path: &str) -> String {
+    redact_after(path, b"=%+:'")
+}
+
+/// Returns the path and the parameters of a request without passwords.
+pub(super) fn loggable_target(head: &Head) -> String {
+    format_target(head.parts.uri.path(), &head.parameters, &Redactor::for_request(head))
 }
 
 /// Returns the start of `text`, with everything after the first of the ASCII `delimiters` redacted.
@@ -243,8 +261,7 @@ impl<'a> Redactor<'a> {
 
 /// Formats the path and parameters with passwords redacted.
 fn format_target(path: &str, parameters: &Parameters, redactor: &Redactor) -> String {
-    // Without its `?`, the query string is a part of the path.
-    let mut text = redact_after(path, b"=%+:'");
+    let mut text = loggable_path(path);
     text.reserve(TYPICAL_LINE_BYTES);
     let mut separator = '?';
     for (name, value) in parameters.iter().take(PARAMETERS_MAX) {
@@ -301,7 +318,7 @@ fn push_url_encoded(out: &mut String, text: &str) {
 
 /// Replaces control characters and double quotes with spaces, so that `text` cannot break the log format.
 fn sanitize(text: &str) -> Cow<'_, str> {
-    let is_unsafe = |c: char| c.is_control() || c == '"';
+    let is_unsafe = |c: char| c.is_control() || matches!(c, '"' | '\u{2028}' | '\u{2029}');
     if text.contains(is_unsafe) { text.replace(is_unsafe, " ").into() } else { text.into() }
 }
 

@@ -1,19 +1,21 @@
-//! Authenticates requests against the users in the cluster metadata, by password (`u` and `p`, Basic, Token)
-//! or bearer token.
+//! Authenticates requests against the users in the cluster metadata, by password, token or JSON Web Token.
 //!
 //! Debug endpoints are restricted to administrators and local clients.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
-use tidemark_meta::UserInfo;
+use tidemark_meta::ClusterMeta;
 use tidemark_runtime::PlainError;
 
 use super::credentials::{RequestCredentials, request_credentials};
+use super::head::Login;
 use super::origin::is_forwarded;
 use super::{Head, Http, Parameters};
-use crate::auth::credentials::AuthError;
+use crate::auth::caller::{AuthError, Caller, LoginError};
+use crate::auth::token;
 use crate::error::ApiError;
 
 /// Minimum length of `shared-secret`. With a shorter secret, bearer tokens are disabled, because RFC 7518
@@ -47,15 +49,25 @@ impl Claims {
     }
 }
 
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::Busy => Self::overload(error.to_string()),
+            AuthError::NoUser | AuthError::InvalidCredentials | AuthError::Expired => {
+                Self::unauthorized(error.to_string())
+            }
+        }
+    }
+}
+
 impl Http {
     /// Fails with 503 if this node is fenced, so that the client retries on another node.
     pub(crate) fn refuse_if_fenced(&self) -> Result<(), ApiError> {
         self.cores.fence_reason().map_or(Ok(()), |reason| Err(ApiError::overload(reason)))
     }
 
-    /// Returns the authenticated user, or `None` if authentication is disabled or no administrator exists
-    /// yet.
-    pub(crate) async fn authenticate(self: &Rc<Self>, head: &Head) -> Result<Option<UserInfo>, ApiError> {
+    /// Returns the caller, or `None` if authentication is disabled or no administrator exists yet.
+    pub(crate) async fn authenticate(self: &Rc<Self>, head: &Head) -> Result<Option<Caller>, ApiError> {
         self.authenticate_with(head, &head.parameters).await
     }
 
@@ -64,34 +76,40 @@ impl Http {
         self: &Rc<Self>,
         head: &Head,
         parameters: &Parameters,
-    ) -> Result<Option<UserInfo>, ApiError> {
+    ) -> Result<Option<Caller>, ApiError> {
         if !self.config.http.auth_enabled {
             return Ok(None);
         }
+        head.login.replace(Login::None);
         self.refuse_if_fenced()?;
         let meta = self.cores.view().current();
         if !meta.has_admin() {
             return Ok(None);
         }
-        match request_credentials(head, parameters) {
+        let now = || self.cores.runtime().wall_ns();
+        let result = match request_credentials(head, parameters) {
             RequestCredentials::Missing => {
-                Err(ApiError::unauthorized("unable to parse authentication credentials"))
+                return Err(ApiError::unauthorized("unable to parse authentication credentials"));
             }
             RequestCredentials::Password { user, password } => {
-                let result = self.credentials.check(&self.cores, &user, password).await;
-                result.map(Some).map_err(|error| match error {
-                    AuthError::Busy => ApiError::overload(error.to_string()),
-                    AuthError::NoUser | AuthError::InvalidCredentials => {
-                        ApiError::unauthorized(error.to_string())
-                    }
-                })
+                self.credentials.check(&self.cores, &user, &password).await
             }
-            RequestCredentials::Bearer(token) => {
-                let name = self.verify_bearer_token(&token).map_err(ApiError::unauthorized)?;
-                let user = meta.user(&name).ok_or_else(|| ApiError::unauthorized("user not found"))?;
-                Ok(Some(user.clone()))
-            }
-        }
+            RequestCredentials::Token(secret) => token::require(&meta, secret, now()),
+            RequestCredentials::Bearer(secret) => match token::check(&meta, secret, now()) {
+                Some(result) => result,
+                None => Ok(self.authenticate_web_token(&meta, secret).inspect_err(|_| {
+                    head.login.replace(Login::Failed(LoginError::from(AuthError::InvalidCredentials)));
+                })?),
+            },
+        };
+        head.login.replace(result.clone().map_or_else(Login::Failed, Login::Verified));
+        Ok(Some(result.map_err(|failure| failure.cause)?))
+    }
+
+    fn authenticate_web_token(&self, meta: &ClusterMeta, token: &str) -> Result<Caller, ApiError> {
+        let name = self.verify_bearer_token(token).map_err(ApiError::unauthorized)?;
+        let user = meta.users.by_name(&name).ok_or_else(|| ApiError::unauthorized("user not found"))?;
+        Ok(Caller::verified(Arc::clone(user)))
     }
 
     /// Requires valid credentials if `ping-auth-enabled` is set.
@@ -115,7 +133,7 @@ impl Http {
             return Ok(());
         }
         match self.authenticate(head).await? {
-            Some(user) if user.admin => Ok(()),
+            Some(caller) if caller.user.admin => Ok(()),
             _ => Err(ApiError::forbidden("error authorizing admin access")),
         }
     }

@@ -1,5 +1,7 @@
 //! Extracts the credentials from a request's parameters and `Authorization` header. `auth` verifies them.
 
+use std::borrow::Cow;
+
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
@@ -7,17 +9,23 @@ use super::{Head, Parameters};
 
 /// The credentials supplied with a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RequestCredentials {
+pub(crate) enum RequestCredentials<'a> {
     Missing,
-    Password { user: String, password: String },
-    Bearer(String),
+    /// The password may be a token.
+    Password {
+        user: Cow<'a, str>,
+        password: Cow<'a, str>,
+    },
+    Token(&'a str),
+    /// A token or a JSON Web Token.
+    Bearer(&'a str),
 }
 
 /// Extracts credentials in InfluxDB's order: parameters first, then the header.
-pub(crate) fn request_credentials(head: &Head, parameters: &Parameters) -> RequestCredentials {
+pub(crate) fn request_credentials<'a>(head: &'a Head, parameters: &'a Parameters) -> RequestCredentials<'a> {
     let (user, password) = (parameters.get("u"), parameters.get("p"));
     if !user.is_empty() && !password.is_empty() {
-        return RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() };
+        return RequestCredentials::Password { user: user.into(), password: password.into() };
     }
     from_header(&head.parts.headers)
 }
@@ -29,28 +37,36 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
     Some(value.split_once(' ').unwrap_or((value, "")))
 }
 
-fn from_header(headers: &HeaderMap) -> RequestCredentials {
+fn from_header(headers: &HeaderMap) -> RequestCredentials<'_> {
     let Some((scheme, rest)) = authorization(headers) else { return RequestCredentials::Missing };
-    let pair = match scheme.to_ascii_lowercase().as_str() {
-        // InfluxDB 3 clients send their token with this scheme. A JSON Web Token has no colon.
-        "bearer" if rest.contains(':') => Some(rest.to_owned()),
-        "bearer" => return RequestCredentials::Bearer(rest.trim().to_owned()),
-        "token" => Some(rest.to_owned()),
-        "basic" => decode_base64(rest.trim()).and_then(|bytes| String::from_utf8(bytes).ok()),
-        _ => None,
-    };
-    match pair.as_deref().and_then(|pair| pair.split_once(':')) {
+    let is = |name: &str| scheme.eq_ignore_ascii_case(name);
+    if is("basic") {
+        let pair = decode_base64(rest.trim()).and_then(|bytes| String::from_utf8(bytes).ok());
+        return pair.as_deref().and_then(|pair| pair.split_once(':')).map_or(
+            RequestCredentials::Missing,
+            |(user, password)| RequestCredentials::Password {
+                user: user.to_owned().into(),
+                password: password.to_owned().into(),
+            },
+        );
+    }
+    // InfluxDB 3 clients send with `Bearer` what those of InfluxDB 2 send with `Token`. Neither kind of token
+    // has a colon.
+    match rest.split_once(':') {
+        _ if !is("token") && !is("bearer") => RequestCredentials::Missing,
         Some((user, password)) => {
-            RequestCredentials::Password { user: user.to_owned(), password: password.to_owned() }
+            RequestCredentials::Password { user: user.into(), password: password.into() }
         }
-        None => RequestCredentials::Missing,
+        None if is("bearer") => RequestCredentials::Bearer(rest.trim()),
+        None if rest.trim().is_empty() => RequestCredentials::Missing,
+        None => RequestCredentials::Token(rest.trim()),
     }
 }
 
 /// Returns the username in a Basic or Token header, for logging.
 pub(crate) fn username_from_header(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
-        RequestCredentials::Password { user, .. } => Some(user),
+        RequestCredentials::Password { user, .. } => Some(user.into_owned()),
         _ => None,
     }
 }
@@ -84,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    fn check(header: &str, expected: RequestCredentials) {
+    fn check(header: &str, expected: RequestCredentials<'_>) {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
         assert_eq!(from_header(&headers), expected, "{header}");
@@ -92,7 +108,7 @@ mod tests {
 
     #[test]
     fn credentials_are_parsed_for_each_scheme() {
-        let password = |user: &str, password: &str| RequestCredentials::Password {
+        let password = |user: &'static str, password: &'static str| RequestCredentials::Password {
             user: user.into(),
             password: password.into(),
         };
@@ -100,9 +116,10 @@ mod tests {
         check("basic dTo=", password("u", ""));
         check("Token me:secret", password("me", "secret"));
         check("Bearer me:secret", password("me", "secret"));
-        check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi".into()));
+        check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi"));
         check("Basic ###", RequestCredentials::Missing);
         check("Digest x", RequestCredentials::Missing);
-        check("Token me", RequestCredentials::Missing);
+        check("token secret ", RequestCredentials::Token("secret"));
+        check("Token", RequestCredentials::Missing);
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use http::header::CONTENT_TYPE;
 use tidemark_memory::Reservation;
-use tidemark_meta::UserInfo;
 use tidemark_net::http1::{self, RequestBody, content_length};
 
 use super::memory::grow_query;
 use super::query_text::{INLINE_PARSE_BYTES_MAX, TOO_MANY_LARGE_QUERIES, expected_claim};
 use super::{Head, Http, Parameters};
+use crate::auth::caller::Caller;
 use crate::error::ApiError;
 
 /// Maximum parameters in a long URL or form.
@@ -94,17 +94,17 @@ impl Http {
         head: &'h Head,
         body: RequestBody,
         memory: &mut Reservation,
-    ) -> Result<(Cow<'h, Parameters>, Option<UserInfo>), ApiError> {
+    ) -> Result<(Cow<'h, Parameters>, Option<Caller>), ApiError> {
         let meta = Arc::downgrade(&self.cores.view().current());
-        let mut user = self.authenticate(head).await;
-        let is_known = !self.config.http.auth_enabled || matches!(user, Ok(Some(_)));
+        let mut caller = self.authenticate(head).await;
+        let is_known = !self.config.http.auth_enabled || matches!(caller, Ok(Some(_)));
         let mut anonymous = self.pools.anonymous.empty();
         let form = match is_known {
             true => self.read_form(head, body, memory).await?,
             false => self.read_form(head, body, &mut anonymous).await.map_err(advise_header)?,
         };
         let Some(form) = form else {
-            return Ok((Cow::Borrowed(&head.parameters), user?));
+            return Ok((Cow::Borrowed(&head.parameters), caller?));
         };
         let has_credentials = form.find("u").or(form.find("p")).is_some();
         let _ = head.form.set(form.clone());
@@ -113,13 +113,13 @@ impl Http {
         self.refuse_if_fenced()?;
         // The form's credentials take precedence, and the users may have changed while it was arriving.
         if has_credentials || meta.as_ptr() != Arc::as_ptr(&self.cores.view().current()) {
-            user = self.authenticate_with(head, &parameters).await;
+            caller = self.authenticate_with(head, &parameters).await;
         }
-        let user = user?;
+        let caller = caller?;
         if !is_known {
             grow_query(memory, anonymous.bytes()).await?;
         }
-        Ok((Cow::Owned(parameters), user))
+        Ok((Cow::Owned(parameters), caller))
     }
 
     /// Reads a form, and charges it to `memory`, which must be empty. Returns `None` for any other body.

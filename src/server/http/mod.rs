@@ -1,13 +1,14 @@
 //! The HTTP API.
 //!
 //! A request passes through these stages: parse the URL and headers → route → authorize → run the handler →
-//! add the common and CORS headers → write the access log → compress.
+//! write the audit log → add the common and CORS headers → write the access log → compress.
 //!
 //! Each core has its own [`Http`], which `state` defines. The handlers are its methods, one file per group of
 //! endpoints, and `router` calls them. This module must not know how sockets are accepted or how the writer
 //! and the executor are built: the server passes them in as [`HttpDependencies`].
 
 mod access_log;
+mod audit;
 pub(crate) mod auth;
 mod cluster;
 mod console;

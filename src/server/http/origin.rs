@@ -4,10 +4,10 @@
 
 use http::header::{ACCEPT, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{HeaderMap, Method};
-use tidemark_influxql::Statement;
-use tidemark_meta::UserInfo;
+use tidemark_influxql::ResolvedStatement;
 
 use super::credentials::authorization;
+use super::head::FORWARDED_FOR;
 use super::parameters::SafetyParameter;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
@@ -18,26 +18,27 @@ const CONSOLE: HeaderName = HeaderName::from_static("x-tidemark-console");
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, HeaderName::from_static("x-forwarded-for")];
+const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, FORWARDED_FOR];
 
 impl Http {
     /// Rejects statements that change data or metadata if the request has `readonly=true`, comes from a
-    /// read-only console, or is cross-site. The user's privileges are checked elsewhere. `user` is set only
-    /// if credentials were verified.
+    /// read-only console, or is cross-site. The user's privileges are checked elsewhere. `is_authenticated`
+    /// is whether credentials were verified.
     pub(crate) fn authorize_changes(
         &self,
         head: &Head,
         parameters: &Parameters,
-        user: Option<&UserInfo>,
-        statements: &[Statement],
+        is_authenticated: bool,
+        statements: &[ResolvedStatement],
     ) -> Result<(), ApiError> {
         let is_read_only = parameters.is_enabled(SafetyParameter::ReadOnly)?;
-        let Some(change) = statements.iter().find(|statement| is_mutation(statement)) else { return Ok(()) };
+        let mut statements = statements.iter().map(ResolvedStatement::original);
+        let Some(change) = statements.find(|statement| is_mutation(statement)) else { return Ok(()) };
         if is_read_only {
             return Err(ApiError::forbidden(format!("statement not allowed with readonly=true: {change}")));
         }
         self.authorize_console_change(head)?;
-        self.reject_cross_site_change(head, parameters, user.is_some())
+        self.reject_cross_site_change(head, parameters, is_authenticated)
     }
 
     /// Rejects a change that a page of another website may have requested. `is_authenticated` is whether the

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_lite::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
-use tidemark_influxql::{Query, ResolvedStatement};
+use tidemark_influxql::{Query, ResolvedStatement, Statement};
 use tidemark_memory::Reservation;
 use tidemark_net::http1::{Cancellation, RequestBody, ResponseBody};
 use tidemark_query::encode::{Epoch, Options};
@@ -23,7 +23,9 @@ use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
 use tidemark_runtime::{Priority, Runtime};
 
+use super::audit::describe_statements;
 use super::encode_sink::{EncodeSink, ResponseChunk};
+use super::head::Change;
 use super::parameters::{SafetyParameter, trim_query};
 use super::query_text::{ParsedQuery, TOO_MANY_LARGE_QUERIES};
 use super::reply::HttpResult;
@@ -60,7 +62,7 @@ impl Http {
         let cancellation = body.cancellation();
         let mut memory = self.pools.queries.empty();
         self.refuse_if_fenced()?;
-        let (parameters, user) = match head.parts.method {
+        let (parameters, caller) = match head.parts.method {
             Method::POST => self.authenticate_form(head, body, &mut memory).await?,
             _ => (Cow::Borrowed(&head.parameters), self.authenticate(head).await?),
         };
@@ -71,11 +73,10 @@ impl Http {
         let ParsedQuery { query, is_large, regex_bytes } =
             self.parse_statements(head, text, &parameters, &mut memory).await?;
         let database = parameters.get("db").to_owned();
-        self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
         let context = RequestContext {
             database,
             retention_policy: parameters.get("rp").to_owned(),
-            user,
+            client: Some(head.client(caller)),
             read_only: head.parts.method == Method::GET,
             received_ns: Some(self.cores.runtime().monotonic_ns()),
             needs_current_replicas: false,
@@ -84,8 +85,10 @@ impl Http {
             regex_bytes,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
+        head.change.replace(describe_statements(&statements));
+        self.authorize_changes(head, &parameters, context.user().is_some(), &statements)?;
         if self.config.http.auth_enabled {
-            privilege::authorize(&statements, context.user.as_ref(), &self.cores.view().current())
+            privilege::authorize(&statements, context.user(), &self.cores.view().current())
                 .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
         if let Err(reason) = self.cores.refuse_if_draining()
@@ -94,6 +97,12 @@ impl Http {
             return Err(ApiError::overload(reason));
         }
         if context.is_detached {
+            if statements.iter().any(|it| matches!(it.original(), Statement::CreateToken { .. })) {
+                return Err(ApiError::bad_request(
+                    "CREATE TOKEN returns its secret only once: omit async=true",
+                ));
+            }
+            head.change.replace(Change::None);
             let executor = self.executor.clone();
             let runtime = self.cores.runtime();
             runtime
@@ -101,6 +110,7 @@ impl Http {
             return Ok(reply::no_content());
         }
         let options = self.encoding_options(head, &parameters)?;
+        head.change.replace(Change::None);
         self.execute_and_stream(statements, memory, is_large, context, options, cancellation).await
     }
 

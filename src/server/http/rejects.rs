@@ -3,6 +3,7 @@
 //! Long bodies are normally parsed as they stream in, which leaves no text to record. After a rejection,
 //! bodies for that database are therefore buffered for a while.
 
+use tidemark_influxql::redact_tokens;
 use tidemark_memory::Reservation;
 use tidemark_runtime::Priority;
 
@@ -51,13 +52,15 @@ pub(super) async fn reserve_for_checks(body: &[u8], memory: &mut Reservation) ->
     Ok(memory.grow_to(total, total).await?)
 }
 
-/// Returns the client's address and its username, if given.
+/// Returns the client's address and its verified username. Without authentication, it is the name that the
+/// client gave, if any.
 pub(crate) fn senders(head: &Head) -> Senders {
-    match head.parameters.get("u") {
-        "" => Senders::single(
-            &credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
-            head.peer,
-        ),
-        user => Senders::single(user, head.peer),
+    if let Some(caller) = head.logged_caller() {
+        return Senders::single(&caller.user.name, head.peer);
     }
+    let user = match head.parameters.get("u") {
+        "" => credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
+        user => user.to_owned(),
+    };
+    Senders::single(&redact_tokens(&user), head.peer)
 }

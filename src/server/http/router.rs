@@ -1,6 +1,6 @@
 //! Routes each request to its handler, and runs the steps that are common to all requests.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use http::header::{self, HeaderMap, HeaderValue};
@@ -12,6 +12,8 @@ use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::{Priority, allocator};
 
 use super::access_log::loggable_user;
+use super::audit::RequestAudit;
+use super::head::{Change, Login};
 use super::reply::HttpResult;
 use super::v2::{self, BUCKET_PATH, MAPPING_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
@@ -56,6 +58,38 @@ enum Route {
     V2Unsupported,
     Console,
     ConsoleApi,
+}
+
+impl Route {
+    /// Returns what the audit log says about a request. There is no wildcard, so a new route must choose.
+    fn change(self, parts: &Parts, parameters: &Parameters) -> Change {
+        use Route::*;
+        let path = parts.uri.path();
+        match self {
+            Write | WriteV2 | WriteV3 | PrometheusWrite => Change::None,
+            // Only its statements show whether it makes a change.
+            Query => Change::None,
+            Options | Organizations | Ping | Status | Health | Ready | Metrics | DebugVars
+            | DebugRequests | PrometheusRead | ClusterStatus | CanStop | FluxUnsupported | V2Unsupported
+            | Console | ConsoleApi => Change::None,
+            _ if parts.method == Method::GET => Change::None,
+            Transfer
+                if path == "/move/fields"
+                    || (path == "/move/file" && parameters.find("offset").is_some()) =>
+            {
+                Change::Step
+            }
+            Buckets
+            | Mappings
+            | DeleteV2
+            | ProcessContinuousQueries
+            | Transfer
+            | Rebalance
+            | Repair
+            | Decommission
+            | RemoveNode => Change::Url,
+        }
+    }
 }
 
 /// Path, methods and handler of each route.
@@ -202,6 +236,8 @@ impl Http {
             request_id,
             form: OnceCell::new(),
             valid_query_bytes: OnceCell::new(),
+            login: RefCell::new(Login::None),
+            change: RefCell::new(Change::None),
         };
 
         if head.is_write() || matches!(head.parts.uri.path(), "/query" | "/api/v1/prom/read") {
@@ -211,12 +247,14 @@ impl Http {
             };
             self.request_tracker.record(sender, head.is_write());
         }
+        let audit = RequestAudit { http: &self, head: &head };
         let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
             _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, MISSING_HOST_MESSAGE)),
             (Err(response), _) => Ok(response),
             (Ok(_), Some(error)) => Err(error),
             (Ok(route), None) => self.handle(route, &head, body).await,
         };
+        audit.finish(&handled);
         let realm = &self.config.http.realm;
         let mut reply = handled.unwrap_or_else(|error| match head.parts.uri.path().starts_with("/api/v2/") {
             true => reply::error_with_body(&error, realm, reply::JSON, v2::error_body(&error)),
@@ -264,6 +302,7 @@ impl Http {
                 "too many concurrent requests for the memory budget; retry later",
             ));
         }
+        head.change.replace(route.change(&head.parts, &head.parameters));
         // A GET request changes nothing, so it can be canceled when the client disconnects. `/query` decides
         // this itself, because its statements may make changes.
         if head.parts.method == Method::GET && route != Route::Query {
@@ -359,4 +398,28 @@ fn should_gzip(headers: &HeaderMap, path: &str, reply: &Response<ResponseBody>) 
         && compressible
         && !reply.headers().contains_key(header::CONTENT_ENCODING)
         && response_length(reply.body()).is_none_or(|length| length >= GZIP_BYTES_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_route_that_is_not_a_read_or_a_write_is_audited() {
+        let mut unaudited = Vec::new();
+        for (path, methods, route) in ROUTES {
+            for method in methods.iter().filter(|method| !method.is_safe()) {
+                let (parts, ()) = Request::builder().method(method).uri(path).body(()).unwrap().into_parts();
+                if matches!(route.change(&parts, &Parameters::default()), Change::None) {
+                    unaudited.push(route);
+                }
+            }
+        }
+        unaudited.dedup();
+        use Route::*;
+        assert_eq!(
+            unaudited,
+            [Write, Query, WriteV2, WriteV3, PrometheusWrite, PrometheusRead, FluxUnsupported]
+        );
+    }
 }

@@ -36,6 +36,7 @@ use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for};
 use tidemark_meta::{Command, Feature, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
+use super::audit::describe_command;
 use super::origin::is_cross_site;
 use super::{Head, Http, reply};
 use crate::cluster::Nodes;
@@ -107,7 +108,7 @@ impl Http {
             }
             "catalogue" => {
                 let (body, _memory) = self.read_transfer_body("catalogue", head, body).await?;
-                self.apply_meta_command(&body).await?
+                self.apply_meta_command(head, &body).await?
             }
             "expiry" => binary::encode(&self.cores.now().possible.earliest),
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
@@ -151,8 +152,9 @@ impl Http {
         Ok(reply::with_body(200, OCTET_STREAM, payload))
     }
 
-    async fn apply_meta_command(&self, body: &[u8]) -> Result<Vec<u8>> {
+    async fn apply_meta_command(&self, head: &Head, body: &[u8]) -> Result<Vec<u8>> {
         let mut command = decode_command(body).map_err(malformed)?;
+        head.change.replace(describe_command(&command));
         match &mut command {
             // The tools send the number of shards that the whole group needs, or 0 if that is unknown.
             Command::CreateShardGroupWithRange {

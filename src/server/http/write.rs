@@ -5,13 +5,14 @@ use std::rc::Rc;
 use http::header::CONTENT_ENCODING;
 use tidemark_line_protocol::Precision;
 use tidemark_memory::Pool;
-use tidemark_meta::{ContainerId, Privilege, UserInfo};
+use tidemark_meta::{ContainerId, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
 
 use super::rejects::reserve_for_checks;
 use super::reply::HttpResult;
 use super::write_report::WriteReport;
 use super::{Head, Http, reply};
+use crate::auth::caller::Caller;
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
@@ -69,7 +70,7 @@ impl Http {
         let _permit = self.throttle.acquire(self.cores.runtime()).await.inspect_err(|_| {
             counters::add(&self.cores.counters().writes_throttled, 1);
         })?;
-        let user = self.authenticate(head).await?;
+        let caller = self.authenticate(head).await?;
         let parameters = &head.parameters;
         let precision = match parameters.get("precision") {
             // InfluxDB 1.x does not recognize these units and uses nanoseconds. Client libraries that send
@@ -83,12 +84,12 @@ impl Http {
             precision: precision
                 .ok_or_else(|| WriteError::InvalidPrecision(parameters.get("precision").to_owned()))?,
         };
-        self.write_to(head, target, user, body, report).await
+        self.write_to(head, target, caller, body, report).await
     }
 
     /// Handles a 2.x write, where `bucket` is `database/policy`.
     pub(crate) async fn write_v2(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
-        let user = self.authenticate(head).await?;
+        let caller = self.authenticate(head).await?;
         let token = head.parameters.get("precision");
         let precision = match token {
             "" | "ns" => Precision::Nanosecond,
@@ -113,14 +114,14 @@ impl Http {
                 "bucket name \"{bucket}\" is in db/rp form but has an empty database"
             )));
         }
-        self.write_to(head, WriteTarget { database, retention_policy, precision }, user, body, None).await
+        self.write_to(head, WriteTarget { database, retention_policy, precision }, caller, body, None).await
     }
 
     async fn write_to(
         self: &Rc<Self>,
         head: &Head,
         target: WriteTarget<'_>,
-        user: Option<UserInfo>,
+        caller: Option<Caller>,
         body: RequestBody,
         report: Option<&mut WriteReport>,
     ) -> HttpResult {
@@ -130,7 +131,7 @@ impl Http {
         let started_ns = self.cores.runtime().monotonic_ns();
 
         self.authorize_console_change(head)?;
-        let authorized = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, caller).await?;
         let path = match head.parts.headers.get(FORWARDED_BY) {
             Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
             None => ForwardPath::default(),
@@ -150,7 +151,7 @@ impl Http {
         {
             let written = self.boxed(head, self.write_streaming(head, body, streaming)).await?;
             self.record_rejects(head, &self.write_request(&target, authorized, head), None, &written);
-            let written = self.record_write_result(written);
+            let written = self.record_write_result(head, written);
             counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
@@ -168,7 +169,7 @@ impl Http {
             report.rejected = self.boxed(head, self.list_rejected_lines(&request, &body, &written)).await;
         }
         self.record_rejects(head, &request, Some(&*body), &written);
-        let written = self.record_write_result(written);
+        let written = self.record_write_result(head, written);
         counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
     }
@@ -219,7 +220,7 @@ impl Http {
         &self,
         head: &Head,
         target: &WriteTarget<'_>,
-        user: Option<UserInfo>,
+        caller: Option<Caller>,
     ) -> Result<AuthorizedWrite, ApiError> {
         let (database, policy) = (target.database, target.retention_policy);
         if database.is_empty() {
@@ -237,7 +238,8 @@ impl Http {
             return Err(WriteError::DatabaseNotFound(database.to_owned()).into());
         };
         // Read the grants again, because a rename may have changed them since the user was authenticated.
-        self.authorize_write(user.and_then(|user| meta.user(&user.name)), database)?;
+        let user = caller.map(|caller| caller.current_user(&meta, self.cores.runtime().wall_ns()));
+        self.authorize_write(user.transpose()?, database)?;
         if head.parts.uri.path() == "/api/v2/write" && meta.retention_policy(database, policy).is_none() {
             return Err(ApiError::not_found(format!(
                 "bucket not found: {:?}",
@@ -290,18 +292,23 @@ impl Http {
     /// Updates the write counters and converts a failure to an HTTP error.
     pub(crate) fn record_write_result(
         &self,
+        head: &Head,
         written: Result<WriteSummary, WriteError>,
     ) -> Result<(), ApiError> {
-        let counters = self.cores.counters();
+        let (counters, caller) = (self.cores.counters(), head.logged_caller());
+        let count_accepted = |points| {
+            counters::add(&counters.points_written_ok, points);
+            self.executor.usage().add_points(caller.as_ref().map(|caller| &*caller.user), points);
+        };
         match written {
             Ok(written) => {
-                counters::add(&counters.points_written_ok, written.points);
+                count_accepted(written.points);
                 Ok(())
             }
             Err(error) => {
                 match &error {
                     WriteError::Partial { dropped, written, .. } => {
-                        counters::add(&counters.points_written_ok, *written);
+                        count_accepted(*written);
                         counters::add(&counters.points_written_dropped, *dropped);
                     }
                     WriteError::Timeout => counters::add(&counters.write_timeouts, 1),
@@ -354,7 +361,7 @@ impl Http {
         let Some(user) = user else {
             return Err(ApiError::forbidden(format!("user is required to write to database \"{database}\"")));
         };
-        if user.is_authorized(Privilege::Write, database) {
+        if user.may_append(database) {
             return Ok(());
         }
         counters::add(&self.cores.counters().auth_failures, 1);

@@ -92,7 +92,7 @@ fn all_credential_types_are_verified() {
         ("", "Basic cm9vdDpybzpvdA==".into(), 200, ""),
         ("", "Basic OnBhc3M=".into(), 401, "username required"),
         ("", "Token root:ro:ot".into(), 200, ""),
-        ("", "Token root".into(), 401, "unable to parse authentication credentials"),
+        ("", "Token root".into(), 401, "authorization failed"),
         ("", valid_bearer.clone(), 200, ""),
         ("", valid_bearer.clone() + "x", 401, "signature is invalid"),
         (

@@ -18,9 +18,10 @@ pub(crate) const PATH_PREFIX: &str = "/ui/api/";
 impl Http {
     pub(in crate::http) async fn console_api(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let name = head.parts.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
-        let user = self.authenticate(head).await?;
+        let caller = self.authenticate(head).await?;
+        let user = caller.as_ref().map(|caller| &*caller.user);
         let topic = match name {
-            "me" => return Ok(reply::with_body(200, JSON, self.session_info(user.as_ref()).to_string())),
+            "me" => return Ok(reply::with_body(200, JSON, self.session_info(user).to_string())),
             "parse" if self.config.http.auth_enabled && user.is_none() => {
                 return Err(ApiError::forbidden("create admin user first or disable authentication"));
             }
@@ -29,8 +30,8 @@ impl Http {
                 return Ok(reply::with_body(200, JSON, json!(description).to_string()));
             }
             "problems" => {
-                self.authorize_topic(ReportKind::Health { since_ms: 0 }, user.as_ref())?;
-                return cluster::json(&self.visible_problems(user.as_ref()).await);
+                self.authorize_topic(ReportKind::Health { since_ms: 0 }, user)?;
+                return cluster::json(&self.visible_problems(user).await);
             }
             "health" => {
                 let since_ms = head.parameters.get("since").parse().unwrap_or_default();
@@ -41,7 +42,7 @@ impl Http {
             "queries" => ReportKind::Queries,
             _ => return Err(ApiError::not_found(format!("unknown console endpoint: {name}"))),
         };
-        self.authorize_topic(topic, user.as_ref())?;
+        self.authorize_topic(topic, user)?;
         let meta = self.cores.view().current();
         Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&meta, topic).await))
     }

@@ -156,6 +156,7 @@ fn effect(statement: &Statement) -> StatementEffect {
         | CreateContinuousQuery(_)
         | CreateSubscription(_)
         | CreateUser { .. }
+        | CreateToken { .. }
         | SetPassword { .. }
         | Grant { .. }
         | GrantAdmin { .. } => StatementEffect::Change,

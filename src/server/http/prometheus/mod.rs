@@ -55,14 +55,14 @@ impl Http {
         let _permit = self.throttle.acquire(self.cores.runtime()).await?;
         let counters = self.cores.counters();
         counters::add(&counters.prometheus_writes, 1);
-        let user = self.authenticate(head).await?;
+        let caller = self.authenticate(head).await?;
         check_content_type(head.header(CONTENT_TYPE))?;
         let target = WriteTarget {
             database: head.parameters.get("db"),
             retention_policy: head.parameters.get("rp"),
             precision: Precision::Nanosecond,
         };
-        let authorized = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, caller).await?;
         let (message, mut memory) = self.snappy_body(&self.pools.writes, head, body, batch_bytes).await?;
         let request = self.write_request(&target, authorized, head);
         let mut totals = WriteTotals::default();
@@ -77,7 +77,7 @@ impl Http {
             let reason = "max key length exceeded".to_owned();
             totals.add(Err(WriteError::Partial { reason, dropped: skipped.with_long_key, written: 0 }));
         }
-        self.record_write_result(totals.into_result())?;
+        self.record_write_result(head, totals.into_result())?;
         Ok(reply::no_content())
     }
 
@@ -96,21 +96,18 @@ impl Http {
     /// unless the URL has `partial=true`.
     pub(crate) async fn prometheus_read(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         counters::add(&self.cores.counters().prometheus_reads, 1);
-        let user = self.authenticate(head).await?;
+        let client = Some(head.client(self.authenticate(head).await?));
         let (database, policy) =
             (bounded_name(head.parameters.get("db")), bounded_name(head.parameters.get("rp")));
-        let mut context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
+        let mut context =
+            RequestContext { database: database.to_owned(), client, ..RequestContext::default() };
         if self.config.http.auth_enabled {
             // The body cannot name a database, so every query needs the same privilege as an empty one.
             let (statement, _) =
                 to_select_statement(&Query::default(), database, policy, &mut { MemoryBudget::UNLIMITED })
                     .map_err(ApiError::bad_request)?;
-            privilege::authorize(
-                &[context.resolve(statement)],
-                context.user.as_ref(),
-                &self.cores.view().current(),
-            )
-            .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
+            privilege::authorize(&[context.resolve(statement)], context.user(), &self.cores.view().current())
+                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
         let cancellation = body.cancellation();
         let (message, mut memory) = self.snappy_body(&self.pools.queries, head, body, |_| 0).await?;

@@ -8,13 +8,16 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_memory::Reservation;
-use tidemark_meta::{ClusterMeta, MetaError, Privilege, RetentionPolicyInfo, UserInfo};
+use tidemark_meta::{ClusterMeta, MetaError, Privilege, RetentionPolicyInfo};
 use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
 
+use crate::auth::caller::Caller;
 use crate::auth::privilege;
 use crate::error::ApiError;
+use crate::http::audit::describe_statements;
+use crate::http::head::Change;
 use crate::http::memory::{grow_query, query_claim};
 use crate::http::query_text::INLINE_PARSE_BYTES_MAX;
 use crate::http::{Head, Http, parameters};
@@ -88,18 +91,18 @@ pub(super) struct Request<'a> {
     pub http: &'a Http,
     pub head: &'a Head,
     /// `None` only if authentication is disabled.
-    user: Option<UserInfo>,
+    caller: Option<Caller>,
     memory: OnceCell<Reservation>,
 }
 
 impl<'a> Request<'a> {
     pub(super) async fn authenticate(http: &'a Rc<Http>, head: &'a Head) -> Result<Self, ApiError> {
         http.refuse_if_fenced()?;
-        let user = http.authenticate(head).await?;
-        if http.config.http.auth_enabled && user.is_none() {
+        let caller = http.authenticate(head).await?;
+        if http.config.http.auth_enabled && caller.is_none() {
             return Err(ApiError::forbidden("create admin user first or disable authentication"));
         }
-        Ok(Self { http, head, user, memory: OnceCell::new() })
+        Ok(Self { http, head, caller, memory: OnceCell::new() })
     }
 
     /// Returns the decoded rest of the path, if it starts with `prefix`.
@@ -128,7 +131,7 @@ impl<'a> Request<'a> {
     }
 
     fn has_privilege(&self, privilege: Privilege, database: &str) -> bool {
-        self.user.as_ref().is_none_or(|user| user.is_authorized(privilege, database))
+        self.caller.as_ref().is_none_or(|caller| caller.user.is_authorized(privilege, database))
     }
 
     /// Checks a privilege before any lookup, so that errors do not reveal which buckets exist.
@@ -140,7 +143,7 @@ impl<'a> Request<'a> {
     }
 
     pub(super) fn require_admin(&self) -> Result<(), ApiError> {
-        match self.user.as_ref().is_none_or(|user| user.admin) {
+        match self.caller.as_ref().is_none_or(|caller| caller.user.admin) {
             true => Ok(()),
             false => Err(ApiError::forbidden("admin privilege is required")),
         }
@@ -168,19 +171,21 @@ impl<'a> Request<'a> {
 
     /// Authorizes and runs one statement that makes a change.
     pub(super) async fn execute(&self, database: &str, text: &str) -> Result<(), ApiError> {
-        let (http, user) = (self.http, self.user.as_ref());
+        let (http, head) = (self.http, self.head);
         let statement =
             parse_statement(text).map_err(|error| ApiError::bad_request(format!("{text}: {error}")))?;
-        http.authorize_changes(self.head, &self.head.parameters, user, std::slice::from_ref(&statement))?;
-        let context =
-            RequestContext { database: database.to_owned(), user: user.cloned(), ..Default::default() };
-        let statement = context.resolve(statement);
+        let client = Some(head.client(self.caller.clone()));
+        let context = RequestContext { database: database.to_owned(), client, ..Default::default() };
+        let statements = [context.resolve(statement)];
+        head.change.replace(describe_statements(&statements));
+        http.authorize_changes(head, &head.parameters, self.caller.is_some(), &statements)?;
         if http.config.http.auth_enabled {
-            privilege::authorize(std::slice::from_ref(&statement), user, &http.cores.view().current())
+            privilege::authorize(&statements, context.user(), &http.cores.view().current())
                 .map_err(ApiError::forbidden)?;
         }
         http.cores.refuse_if_draining().map_err(ApiError::overload)?;
-        http.executor.execute(&statement, &context, &mut DiscardSink).await.map_err(to_api_error)
+        head.change.replace(Change::None);
+        http.executor.execute(&statements[0], &context, &mut DiscardSink).await.map_err(to_api_error)
     }
 }
 

@@ -32,7 +32,7 @@ impl Http {
         let (runtime, counters) = (self.cores.runtime(), self.cores.counters());
         let permit = self.throttle.acquire(runtime).await;
         let _permit = permit.inspect_err(|_| counters::add(&counters.writes_throttled, 1))?;
-        let user = self.authenticate(head).await?;
+        let caller = self.authenticate(head).await?;
         let name = head.parameters.get("db");
         let (database, retention_policy) = name.split_once('/').unwrap_or((name, ""));
         let target = WriteTarget { database, retention_policy, precision: precision(head)? };
@@ -44,7 +44,7 @@ impl Http {
         let _active = GaugeGuard::new(&counters.write_requests_active_now);
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
-        let authorized = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, caller).await?;
         let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
         let body = body.with_headroom(if accepts_partial { 0 } else { check_bytes(length) });
         let (body, mut memory) = self.read_lines(head, database, body).await?.into_parts();
@@ -62,7 +62,7 @@ impl Http {
         counters.record_write_duration(runtime.monotonic_ns() - started_ns);
         self.record_rejects(head, &request, Some(&*body), &written);
         let has_rejects = is_rejection(&written);
-        match self.record_write_result(written) {
+        match self.record_write_result(head, written) {
             Err(error) if has_rejects => {
                 let mut data = Vec::new();
                 if reserve_for_checks(&body, &mut memory).await.is_ok() {
