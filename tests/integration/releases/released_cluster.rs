@@ -155,6 +155,25 @@ fn recover_with_schema_changes(node_dirs: &[PathBuf; 3]) {
 }
 
 #[test]
+fn tokens_and_append_wait_for_the_last_upgrade() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (node_dirs, ports) = (unpack("992af534", dir.path()), [(); 3].map(|()| free_port()));
+    let upgraded = start_some(&node_dirs, ports, [0, 1]);
+    let check = |statement, expected| upgraded[0].client().query_until("", statement, expected);
+    let (create, grant) = ("CREATE TOKEN t FOR device", "GRANT APPEND ON replicated TO device");
+    check("CREATE USER device WITH PASSWORD 'x'", SUCCESS);
+    assert!(!check(create, "upgrade them first").contains("may exist"));
+    check(grant, "upgrade them first");
+    check("SHOW USER USAGE", "only this node is counted");
+    let _last = start_some(&node_dirs, ports, [2]);
+    check(grant, SUCCESS);
+    wait_until("all nodes are up", || {
+        upgraded[0].client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6
+    });
+    check(create, "tmk_");
+}
+
+#[test]
 fn continuous_query_with_newer_syntax_waits_for_the_last_upgrade() {
     let cases = [
         ("last(v)", "m", "fill(carry, 1h)", true),

@@ -1,7 +1,12 @@
 //! Authentication, authorization and secrets.
 
+mod append;
+mod audit;
 mod authentication;
 mod node_credentials;
 mod privileges;
 mod safeguards;
 mod secrets;
+mod session;
+mod tokens;
+mod usage;
