@@ -222,9 +222,13 @@ impl Scope<'_> {
             _ if has_aggregate(written) => self.bind_expr(written, at).await?,
             _ => {
                 let argument = self.bind_expr(written, at.in_expression()).await?;
-                let reads_results =
-                    matches!(&self.sources[..], [Source::Subquery(inner, _)] if !inner.returns_points());
-                without_nan(only_with_fields(argument, reads_results || self.is_ranking_rows)?)
+                let reads_all_rows = match &self.sources[..] {
+                    [Source::Subquery(inner, _)] => {
+                        !inner.returns_points() || argument.columns().all(|it| it.kind == Type::Tag)
+                    }
+                    _ => false,
+                };
+                without_nan(only_with_fields(argument, reads_all_rows || self.is_ranking_rows)?)
             }
         };
         input.kind = exact_type(&input);
@@ -287,7 +291,11 @@ fn is_present(column: &Typed) -> Typed {
 
 /// Makes a function's argument null for the points without any of its fields, so that its values do not depend
 /// on what else is selected. The results of a subquery all count, including its empty windows.
-fn only_with_fields(mut argument: Typed, reads_results: bool) -> Result<Typed> {
+fn only_with_fields(mut argument: Typed, reads_all_rows: bool) -> Result<Typed> {
+    argument.kind = exact_type(&argument);
+    if reads_all_rows && argument.columns().next().is_some() {
+        return Ok(argument);
+    }
     let mut fields = Vec::new();
     for field in argument.find(|it| it.as_column().is_some()).filter(|it| it.kind != Type::Tag) {
         if fields.len() <= ARGUMENT_FIELDS_MAX && !fields.contains(&field) {
@@ -299,12 +307,7 @@ fn only_with_fields(mut argument: Typed, reads_results: bool) -> Result<Typed> {
     let Some(any) = any.filter(|_| fields.len() <= ARGUMENT_FIELDS_MAX) else {
         bail!("an expression in a function must use 1 to {ARGUMENT_FIELDS_MAX} fields");
     };
-    argument.kind = exact_type(&argument);
-    Ok(if reads_results || argument.propagates_nulls() {
-        argument
-    } else {
-        Typed::call(Function::Case, vec![any, argument])
-    })
+    Ok(if argument.propagates_nulls() { argument } else { Typed::call(Function::Case, vec![any, argument]) })
 }
 
 /// Returns the result type of an arithmetic operator, or InfluxDB's description of the problem.

@@ -41,7 +41,7 @@ pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
 pub(super) fn depends_on_direction(statement: &SelectStatement) -> bool {
     let is_ordered = |it: Function| {
         matches!(it.class(), Class::Transformation | Class::Subset)
-            || matches!(it, Function::Integral | Function::Mode | Function::Percentile)
+            || matches!(it, Function::Integral | Function::Lag | Function::Mode | Function::Percentile)
     };
     (statement.limit, statement.offset, statement.slimit, statement.soffset) != (0, 0, 0, 0)
         || statement.sorts_by_values()

@@ -372,6 +372,8 @@ mod tests {
     fn corrected_quotient_stays_an_integer_where_its_field_is_one() {
         let mut source = MemorySource::default();
         source.create_database("db");
+        source.shard_groups =
+            vec![TimeRange::new(0, 604800000000000), TimeRange::new(604800000000000, i64::MAX)];
         write(&mut source, "db", "", 1, "m n=5i 1\nm n=7i 604800000000000\nk r=0i 0");
         let query = "max(r) AS r INTO k FROM (SELECT n / 2 AS r FROM m WHERE n IS NOT NULL) WHERE time < 2w \
                      GROUP BY time(1w)";

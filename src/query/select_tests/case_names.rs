@@ -162,7 +162,7 @@ fn case_accepts_every_name_that_a_subquery_may_return() {
     }
     for from in [
         "(SELECT v, rare FROM (SELECT v FROM a)), (SELECT v, rare FROM missing)",
-        "(SELECT v, rare, other AS v FROM (SELECT v, rare FROM a))",
+        "(SELECT v AS v, rare, other AS v FROM (SELECT v, rare FROM a))",
         "(SELECT v, rare FROM a)",
         "(SELECT * FROM a)",
         "(SELECT v FROM a), missing",

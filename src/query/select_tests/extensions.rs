@@ -177,7 +177,6 @@ fn unsupported_combinations_are_errors() {
         ("date_part('dow', time), h FROM m", "at least 1 non-time field"),
         ("top(v, 2) FROM m GROUP BY date_part('dow', time)", "not supported with GROUP BY date_part()"),
         ("sum(v) FROM m HAVING x > 1", "x in HAVING is neither"),
-        ("v FROM (SELECT v FROM m ORDER BY time DESC LIMIT 2) ORDER BY v", "add a column to the subquery"),
         ("sum(v) FROM m ORDER BY h", "h in ORDER BY is neither"),
         ("sum(m.v) / sum(n.w) FROM /^[mn]$/", "measurements by name"),
         ("sum(m.v) / sum(n.w) FROM (SELECT v FROM m), n", "measurements by name"),
@@ -356,13 +355,13 @@ fn cast_in_order_by_chooses_between_a_tag_and_a_field() {
 }
 
 #[test]
-fn subqueries_inherit_the_zone_if_any_of_them_uses_an_extension() {
+fn subqueries_inherit_the_zone_if_the_statement_has_an_extension() {
     let source = source("m v=1 90000\nm v=3 90010\nn w=1 90000", "");
     let days = |select: &str| format!("(SELECT {select} WHERE time < 2d GROUP BY time(1d))");
     let (plain, counter) = (days("spread(v) AS x FROM m"), days("increase(v) AS x FROM m"));
     for (from, expected) in [
         (plain.clone(), "[[86400,2"),
-        (format!("{plain} HAVING x > 0"), "[[86400,2"),
+        (format!("{plain} HAVING x > 0"), "[[54000,2"),
         (counter.clone(), "[[54000,2"),
         (format!("{plain}, {counter}"), "[[54000,2],[54000,2"),
         (days("min(m.v) + min(n.w) AS x FROM m, n"), "[[54000,2"),

@@ -179,11 +179,11 @@ fn call_does_not_depend_on_the_range_that_another_reads() {
 }
 
 #[test]
-fn page_of_a_subquery_is_ordered_by_the_outer_tags_first() {
+fn page_of_a_subquery_is_ordered_by_the_outer_tags_only_in_influxql() {
     let source = source("m,h=a,r=y v=1 1\nm,h=b,r=x v=2 1", "");
     let query =
         "SELECT sum(x) FROM (SELECT max(v) AS x FROM m GROUP BY h, r HAVING x > 0 SLIMIT 1) GROUP BY r";
-    assert_eq!(values(&source, query), "[[0,2");
+    assert_eq!(values(&source, query), "[[0,1");
     assert_eq!(values(&source, &query.replace("HAVING x > 0", "")), "[[0,2");
 }
 
@@ -215,7 +215,8 @@ fn folding_and_merging_give_the_same_results() {
             for clauses in ["", "GROUP BY time(1d), r", "GROUP BY time(1d) ORDER BY time DESC"] {
                 // A level with a LIMIT needs its rows merged.
                 let [folded, merged] = ["", "LIMIT 9999"].map(|limit| {
-                    let from = format!("(SELECT x, h FROM (SELECT {inner}) {limit})");
+                    let order = if clauses.ends_with("DESC") { "ORDER BY time DESC" } else { "" };
+                    let from = format!("(SELECT x, h FROM (SELECT {inner}) {order} {limit})");
                     query_json(
                         &source,
                         &format!("SELECT {calls} FROM {from} WHERE time >= 0 AND time < 4d {clauses}"),

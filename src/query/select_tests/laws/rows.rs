@@ -12,6 +12,9 @@ const TOLERANCE: f64 = 1e-9;
 /// The tags in the data. A column of that name repeats the tag.
 pub(super) const STORED_TAGS: [&str; 2] = ["h", "r"];
 
+/// The column that `*` makes of a tag that is already a column, as in `top(v, h, 2) … GROUP BY h`.
+pub(super) const REPEATED_TAG: &str = "h_1";
+
 #[derive(Clone)]
 pub(super) struct Row {
     pub measurement: String,
@@ -84,7 +87,9 @@ impl Table {
                 let mut values = tags.clone();
                 for (name, column) in table.columns.iter().zip(&chunk.values[1..]) {
                     let value = column.get(at);
-                    if value != Cell::Null && !(value == empty && STORED_TAGS.contains(&name.as_str())) {
+                    let name = if name == REPEATED_TAG { &"h".to_owned() } else { name };
+                    let is_tag = name == "bucket" || STORED_TAGS.contains(&name.as_str());
+                    if value != Cell::Null && !(value == empty && is_tag) {
                         values.insert(name.clone(), value);
                     }
                 }

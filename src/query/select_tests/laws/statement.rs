@@ -14,8 +14,8 @@ pub(super) enum Dialect {
 
 pub(super) struct Generated {
     pub text: String,
-    /// Whether the rows are aggregates rather than points.
-    pub aggregates: bool,
+    /// Whether the rows are computed from several points.
+    pub has_results: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -104,7 +104,8 @@ impl Generator<'_> {
         let rest = self.expand(&format!("{groups} {fill} {having} {order} {limits} {series_limits} {zone}"));
         // The condition comes last, because it adds an extension if there is none yet.
         let text = format!("SELECT {columns} FROM {from} {} {rest}", self.condition());
-        Generated { text, aggregates: has_calls || source == "{subquery of windows}" }
+        let is_transformed = self.shape == Shape::TransformedPoints || text.contains("lag(");
+        Generated { text, has_results: has_calls || is_transformed || source == "{subquery of windows}" }
     }
 
     /// Returns the select list, and the aliases of its numeric columns.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::case::{Case, Outcome, ensure};
-use super::rows::{Row, STORED_TAGS, Table, check_same_rows, is_close};
+use super::rows::{REPEATED_TAG, Row, STORED_TAGS, Table, check_same_rows, is_close};
 use super::statement::{Dialect, Generated, generate};
 use crate::result::Cell;
 
@@ -97,13 +97,18 @@ pub(super) fn wrapping_changes_nothing(case: &Case) -> Outcome {
             continue;
         }
         let names = |columns: &[String]| {
-            BTreeSet::from_iter(columns.iter().filter(|name| !tags.contains(name)).cloned())
+            BTreeSet::from_iter(
+                columns.iter().filter(|name| !tags.contains(name) && *name != REPEATED_TAG).cloned(),
+            )
         };
         ensure(wrapped.tags == tags && names(&wrapped.columns) == names(&columns), || {
             format!("expected {columns:?} by {tags:?}, got {:?} by {:?}", wrapped.columns, wrapped.tags)
         })?;
-        wrapped.check_order(|a, b| if is_descending { a >= b } else { a <= b })?;
-        columns = wrapped.columns;
+        // As in InfluxDB, the points of these selectors are listed by window and series.
+        if !text.contains("top(") && !text.contains("bottom(") {
+            wrapped.check_order(|a, b| if is_descending { a >= b } else { a <= b })?;
+        }
+        columns = Vec::from_iter(wrapped.columns.into_iter().filter(|name| name != REPEATED_TAG));
     }
     Ok(())
 }
@@ -131,8 +136,8 @@ pub(super) fn aggregate_sees_the_same_rows(case: &Case) -> Outcome {
         let tags = some_tags(case, &alone.tags);
         let mut groups = BTreeMap::<String, Vec<f64>>::new();
         for row in &alone.rows {
-            // An argument is evaluated for every row of aggregates, but only for the points with its field.
-            let is_read = generated.aggregates || row.values.contains_key(field);
+            // An argument is evaluated for every row of results, but only for the points with its field.
+            let is_read = generated.has_results || row.values.contains_key(field);
             if is_read && condition.as_ref().is_none_or(|(_, holds)| holds(row)) {
                 groups.entry(row.series(&tags)).or_default().extend(value(row));
             }
