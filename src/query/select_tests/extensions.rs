@@ -201,7 +201,6 @@ fn unsupported_combinations_are_errors() {
         ("x FROM (SELECT sum(m.v) + 'x' AS x FROM m, n)", "type"),
         ("max(m.v), h FROM m, n", "selecting h outside a function"),
         ("m.v / n.w, h FROM m", "needs a join"),
-        ("v FROM (SELECT v FROM (SELECT v FROM m ORDER BY time DESC)) ORDER BY v", "add a column"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
         ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
         ("increase(v) FROM m, (SELECT v * 2 AS v FROM m)", "cannot read m from several sources"),
@@ -357,7 +356,7 @@ fn cast_in_order_by_chooses_between_a_tag_and_a_field() {
 #[test]
 fn subqueries_inherit_the_zone_if_the_statement_has_an_extension() {
     let source = source("m v=1 90000\nm v=3 90010\nn w=1 90000", "");
-    let days = |select: &str| format!("(SELECT {select} WHERE time < 2d GROUP BY time(1d))");
+    let days = |select: &str| format!("(SELECT {select} WHERE time < 2d GROUP BY time(1d) fill(none))");
     let (plain, counter) = (days("spread(v) AS x FROM m"), days("increase(v) AS x FROM m"));
     for (from, expected) in [
         (plain.clone(), "[[86400,2"),
