@@ -1,6 +1,6 @@
 //! Checks the manual: its examples work, and its links resolve.
 //!
-//! The examples of `README.md` and `docs/reference` run in page order, against a new server for each page:
+//! The examples of the pages in [`TESTED_PAGES`] run in page order, against a new server for each page:
 //!
 //! - In a `console` block, a line that starts with `$ ` is a bash command. A trailing backslash continues it
 //!   on the next line. The command must succeed and print exactly the lines that follow it, where `...`
@@ -18,11 +18,14 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 use crate::support::{Client, Node};
 
+/// The files and directories whose examples run.
+const TESTED_PAGES: [&str; 3] = ["README.md", "docs/downsampling.md", "docs/reference"];
+
 #[test]
 fn examples_produce_the_documented_output() {
     let mut count = 0;
     for path in tracked_pages() {
-        if path != Path::new("README.md") && !path.starts_with("docs/reference") {
+        if !TESTED_PAGES.iter().any(|tested| path.starts_with(tested)) {
             continue;
         }
         let examples = Page::read(&path).examples;
@@ -38,7 +41,7 @@ fn examples_produce_the_documented_output() {
         }
         count += examples.len();
     }
-    assert!(count > 0, "found no examples in README.md or docs/reference");
+    assert!(count > 0, "found no examples in {TESTED_PAGES:?}");
 }
 
 /// Grafana takes the first column for milliseconds, and gives each of the others a single type.
