@@ -8,7 +8,6 @@ use tidemark_influxql::ast::{Fill, SelectStatement};
 use tidemark_model::FieldType;
 
 use super::bind::bind;
-use super::bind::types::Type;
 use super::compile::walk::statement_calls_any;
 use super::compile::{Dialect, Syntax, compile, compile_in};
 use super::context::{Limits, QueryContext};
@@ -42,8 +41,8 @@ pub struct StatementContext {
 pub(crate) struct Annotations {
     time_name: String,
     advice: Vec<String>,
-    /// The columns of an INTO that are floats only because a subquery keeps the fraction of a quotient.
-    pub former_integers: Vec<usize>,
+    /// Whether release 0.2.0 may have given the columns other numeric types.
+    pub may_have_new_types: bool,
     pub warning: Option<String>,
 }
 
@@ -91,14 +90,8 @@ pub(crate) async fn prepare<D: DataSource>(
     if context.wants_advice {
         advice.extend(Box::pin(advise_on_date_parts(&bound.select, &context.query)).await);
     }
-    let (select, mut former_integers) = (&bound.select, Vec::new());
-    if select.is_written && select.dialect == Dialect::Extended && statement.subqueries().next().is_some() {
-        let was_integer = |at: &usize| {
-            select.fields[*at].kind == Type::Float && select.truncated_type(*at) == Type::Integer
-        };
-        former_integers.extend((0..select.names.len()).filter(was_integer));
-    }
-    Ok((plan, Annotations { time_name: compiled.time_name, advice, former_integers, warning: None }))
+    let may_have_new_types = compiled.dialect == Dialect::Extended && statement.subqueries().next().is_some();
+    Ok((plan, Annotations { time_name: compiled.time_name, advice, may_have_new_types, warning: None }))
 }
 
 fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {

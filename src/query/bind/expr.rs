@@ -1,12 +1,12 @@
 //! Binds expressions, and checks the types of operators and functions.
 
 use tidemark_engine::scan::filter::case_type;
-use tidemark_influxql::ast::{Binary, BinaryOp, Expr, VarRef, balanced_tree};
+use tidemark_influxql::ast::{Binary, BinaryOp, CASE, Expr, VarRef, balanced_tree};
 
 use super::catalog::Pending;
 use super::comparisons::has_extended_operand;
 use super::names::{Reference, Role};
-use super::numbers::{exact_type, is_bitwise, truncated_type, without_nan};
+use super::numbers::{exact_type, is_bitwise, keep_fractions, without_nan};
 use super::scan_filter::split_condition;
 use super::scope::{Scope, Source};
 use super::tree::{LocalPart, Node, Relation, Typed};
@@ -128,12 +128,10 @@ impl Scope<'_> {
         if at.is_strict && (self.is_time(&left) || self.is_time(&right)) {
             self.read_as_time(&mut left).and(self.read_as_time(&mut right))?;
         }
-        if self.dialect == Dialect::Extended && is_bitwise(binary.op) {
-            let sources = Vec::from_iter(self.sources.iter().map(Source::relation));
-            [left, right] = [left, right].map(|it| match (it.kind, truncated_type(&it, &sources)) {
-                (Type::Float, Type::Integer) => Typed::cast(it, Type::Integer),
-                _ => it,
-            });
+        // A subquery's quotient is a float, although it may stand for shifted bits.
+        if self.dialect == Dialect::Extended && is_bitwise(binary.op) && self.reads_subquery() {
+            [left, right] = [left, right]
+                .map(|it| if it.kind == Type::Float { Typed::cast(it, Type::Integer) } else { it });
         }
         let mut bound = Typed::binary(binary.op, left, right);
         self.check_excluded_items(binary);
@@ -194,7 +192,8 @@ impl Scope<'_> {
                 args.push(self.bind_expr(argument, at).await?);
                 continue;
             }
-            let condition = self.bind_expr(argument, at.in_expression()).await?;
+            let mut condition = self.bind_expr(argument, at.in_expression()).await?;
+            keep_fractions(&mut condition);
             if !matches!(condition.kind, Type::Boolean | Type::Unknown) {
                 bail!("invalid condition expression: {argument}");
             }
@@ -221,7 +220,13 @@ impl Scope<'_> {
             }
             _ if has_aggregate(written) => self.bind_expr(written, at).await?,
             _ => {
-                let argument = self.bind_expr(written, at.in_expression()).await?;
+                let mut argument = self.bind_expr(written, at.in_expression()).await?;
+                // Without ELSE, the previous value would hold through the points that match no WHEN.
+                let lacks_else =
+                    written.unparenthesized().arguments_of(CASE).is_some_and(|it| it.len() % 2 == 0);
+                if function == Function::TimeWeightedSum && lacks_else && argument.kind.is_number() {
+                    argument.args.push(Typed::leaf(Node::Integer(0), Type::Integer));
+                }
                 let reads_all_rows = match &self.sources[..] {
                     [Source::Subquery(inner, _)] => {
                         !inner.returns_points() || argument.columns().all(|it| it.kind == Type::Tag)
@@ -241,7 +246,11 @@ impl Scope<'_> {
     /// Handles an argument that is a tag, or has a type that the function does not accept.
     async fn check_argument(&mut self, function: Function, written: &Expr, input: &mut Typed) -> Result<()> {
         if function.syntax() > Syntax::InfluxQl || !self.select.date_parts.is_empty() {
-            self.reject(format!("the argument {written} has the unsupported type {}", input.kind.name()));
+            let fix = if input.kind == Type::Boolean { "; CAST converts it to an integer" } else { "" };
+            self.reject(format!(
+                "the argument {written} has the unsupported type {}{fix}",
+                input.kind.name()
+            ));
         }
         let has_values = input.columns().any(|column| column.kind != Type::Unknown);
         let Some(kind) = input.kind.field_type().filter(|it| has_values && !function.accepts(*it)) else {
@@ -289,8 +298,8 @@ fn is_present(column: &Typed) -> Typed {
     Typed::binary(BinaryOp::Equal, column.clone(), column.clone())
 }
 
-/// Makes a function's argument null for the points without any of its fields, so that its values do not depend
-/// on what else is selected. The results of a subquery all count, including its empty windows.
+/// Makes a function's argument null for the points without any of its fields, so that its values do not
+/// depend on what else is selected. The results of a subquery all count, including its empty windows.
 fn only_with_fields(mut argument: Typed, reads_all_rows: bool) -> Result<Typed> {
     argument.kind = exact_type(&argument);
     if reads_all_rows && argument.columns().next().is_some() {

@@ -10,7 +10,7 @@ use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, Fill, VarRef};
 
 use super::scan_filter::row_filter;
 use super::scope::{Scope, Source};
-use super::tree::{InputColumn, SeriesKey, Typed};
+use super::tree::{InputColumn, Node, SeriesKey, Typed};
 use super::types::Type;
 use crate::compile::walk::{calls_any, outermost_calls, references};
 use crate::compile::{Dialect, Syntax};
@@ -131,19 +131,26 @@ impl Scope<'_> {
             && Syntax::of_value(column) <= Syntax::Level4
     }
 
-    /// If the query computes with several members, marks the columns as [repeated](InputColumn::is_repeated).
-    /// The `total` of one member is exempt, because it would count each repetition.
+    /// Marks the inputs of the columns that compute with several members as
+    /// [repeated](InputColumn::is_repeated). The `total` of one member would count each repetition.
     pub(super) fn mark_repeated(&mut self, having: Option<&Typed>, keys: &mut [(SeriesKey<Typed>, bool)]) {
-        let mut keys = Vec::from_iter(keys.iter_mut().filter_map(|key| match &mut key.0 {
+        let keys = keys.iter_mut().filter_map(|key| match &mut key.0 {
             SeriesKey::Value(value) => Some(value),
             _ => None,
-        }));
-        let compared = having.iter().flat_map(|it| it.outputs()).map(|at| &self.fields[at]);
-        let mut columns = self.fields.iter().chain(keys.iter().map(|it| &**it));
-        if !has_several_members(compared) && !columns.any(|it| has_several_members([it])) {
-            return;
+        });
+        let mut compared = BTreeSet::new();
+        for comparison in having
+            .iter()
+            .flat_map(|it| it.find(|it| matches!(it.node, Node::Binary(op) if op.is_comparison())))
+        {
+            if has_several_members(comparison.outputs().map(|at| &self.fields[at])) {
+                compared.extend(comparison.outputs());
+            }
         }
-        for column in self.fields.iter_mut().chain(keys.drain(..)) {
+        for (at, column) in self.fields.iter_mut().chain(keys).enumerate() {
+            if !compared.contains(&at) && !has_several_members([&*column]) {
+                continue;
+            }
             column.replace(&mut |it| match it.as_column() {
                 Some(column) => {
                     let mut column = InputColumn::clone(column);

@@ -6,7 +6,7 @@
 
 use tidemark_influxql::ast::BinaryOp;
 
-use super::tree::{BoundSelect, Node, Relation, Typed};
+use super::tree::{Node, Typed};
 use super::types::Type;
 use crate::functions::table::{Class, Function};
 
@@ -22,48 +22,22 @@ pub(super) fn exact_type(expr: &Typed) -> Type {
     if is_float { Type::Float } else { expr.kind }
 }
 
-/// Returns the type that an expression over `sources` would have if subqueries truncated their quotients.
-pub(super) fn truncated_type(expr: &Typed, sources: &[Relation]) -> Type {
-    let kinds = || expr.args.iter().map(|it| truncated_type(it, sources));
-    match &expr.node {
-        _ if expr.kind != Type::Float => expr.kind,
-        Node::Column(column) => {
-            let in_source = |(at, source): (usize, &Relation)| match (column.place_in(at)?, source) {
-                (output, Relation::Subquery(inner)) => Some(inner.truncated_type(output)),
-                (_, Relation::Measurement(_)) => Some(Type::Float),
-            };
-            sources.iter().enumerate().filter_map(in_source).max().unwrap_or(Type::Float)
-        }
-        Node::Binary(_) | Node::Call(Function::Case | Function::Coalesce) => {
-            kinds().max().unwrap_or(Type::Float)
-        }
-        Node::Call(function) if *function != Function::Cast => {
-            Typed::call(*function, kinds().map(|kind| Typed::leaf(Node::Time, kind)).collect()).kind
-        }
-        _ => Type::Float,
-    }
-}
-
-impl BoundSelect {
-    /// Returns the [`truncated_type`] of an output column.
-    pub(crate) fn truncated_type(&self, output: usize) -> Type {
-        truncated_type(
-            &self.fields[output],
-            &Vec::from_iter(self.sources.iter().map(|it| it.relation.clone())),
-        )
-    }
-}
-
 pub(super) fn is_bitwise(op: BinaryOp) -> bool {
     matches!(op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor)
 }
 
-/// Makes the quotients of a WHERE keep their fractions, and returns whether it has any of integers. Bitwise
-/// operators and tests of integers for equality need whole numbers, as in `date_part('hour', time) / 6 = 1`.
+/// Makes the quotients of a condition on points keep their fractions, and returns whether it has any of
+/// integers. Bitwise operators need whole numbers. So does a comparison of integers that divides only by
+/// constants, as `date_part('hour', time) / 6 = 1` does to form ranges.
 pub(super) fn keep_fractions(condition: &mut Typed) -> bool {
     let Typed { node, args, kind } = condition;
+    let is_ratio = |it: &Typed| {
+        it.node == Node::Binary(BinaryOp::Divide) && !matches!(it.args[1].node, Node::Integer(_))
+    };
     let is_whole = match *node {
-        Node::Binary(BinaryOp::Equal | BinaryOp::NotEqual) => args.iter().all(|it| it.kind == Type::Integer),
+        Node::Binary(op) if op.is_comparison() => {
+            args.iter().all(|it| it.kind == Type::Integer && !it.contains(is_ratio))
+        }
         Node::Binary(op) => is_bitwise(op),
         _ => false,
     };
@@ -81,7 +55,7 @@ pub(super) fn keep_fractions(condition: &mut Typed) -> bool {
     found
 }
 
-/// Makes a value null where it would be NaN.
+/// Makes a value null where it would be NaN, which `coalesce` skips.
 pub(super) fn without_nan(value: Typed) -> Typed {
     use Function::{Acos, Asin, Ln, Log, Log2, Log10, Pow, Sqrt, Stddev};
     let may_be_nan = |it: &Typed| match it.node {
@@ -94,5 +68,5 @@ pub(super) fn without_nan(value: Typed) -> Typed {
     if value.kind != Type::Float || !value.contains(may_be_nan) {
         return value;
     }
-    Typed::call(Function::Case, vec![Typed::binary(BinaryOp::Equal, value.clone(), value.clone()), value])
+    Typed::call(Function::Coalesce, vec![value])
 }

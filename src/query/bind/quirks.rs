@@ -1,5 +1,7 @@
 //! Advises where a valid statement returns a number that its author probably did not mean.
 
+use std::collections::BTreeSet;
+
 use tidemark_influxql::ast::{BinaryOp, Fill};
 
 use super::numbers::exact_type;
@@ -17,6 +19,7 @@ impl Scope<'_> {
             self.advise_on_subquery(names);
         }
         self.advise_on_removed_readings();
+        self.advise_on_join_tags();
         let mut kept = self.select.statement.fields.iter().filter(|it| it.keeps_names());
         let extreme = |it: Option<Function>| it.filter(|it| matches!(it, Function::Min | Function::Max));
         if let Some(function) = kept.by_ref().skip(1).find_map(|it| extreme(innermost_argument(&it.expr).0)) {
@@ -54,8 +57,24 @@ impl Scope<'_> {
             && !self.dimensions.iter().all(is_counted)
         {
             self.advise(
-                "SLIMIT and SOFFSET in a subquery count only the groups of the outermost query; add SORDER BY \
-                 with the subquery's tags"
+                "SLIMIT and SOFFSET in a subquery count only the groups of the outermost query; add \
+                 SORDER BY with the subquery's tags"
+                    .into(),
+            );
+        }
+    }
+
+    /// Checks for math on measurements of which each lacks a GROUP BY tag that another has.
+    fn advise_on_join_tags(&self) {
+        let columns = self.fields.iter().flat_map(Typed::columns).filter(|it| it.is_repeated);
+        let members = BTreeSet::from_iter(columns.filter_map(|it| it.member));
+        let has_tag = |member: usize, tag: &String| self.types(tag, Some(member)).has_tag();
+        let tags =
+            Vec::from_iter(self.dimensions.iter().filter(|tag| members.iter().any(|it| has_tag(*it, tag))));
+        if !tags.is_empty() && !members.iter().any(|member| tags.iter().all(|tag| has_tag(*member, tag))) {
+            self.advise(
+                "the groups of the join never match, because no measurement has all of the GROUP BY tags; \
+                 group by the tags of one of them"
                     .into(),
             );
         }
@@ -73,8 +92,8 @@ impl Scope<'_> {
             match (&call.node, field.map(|it| &it.name)) {
                 (Node::Call(Function::Integral), _) if terms().any(|it| it.date_parts().next().is_some()) => {
                     self.advise(
-                        "integral spans the points that date_part removes here; to select times, use it with \
-                         only aggregates beside it, or use time_weighted_sum"
+                        "integral spans the points that date_part removes here; to count only some \
+                         times, use time_weighted_sum"
                             .into(),
                     );
                 }
@@ -82,14 +101,14 @@ impl Scope<'_> {
                     let name = function.name();
                     self.advise(format!(
                         "the condition on {field} removes readings, and the next step of {name} spans them, \
-                         which is right only for invalid readings; to count some steps, make the condition the \
-                         last argument, as in {name}(kwh, mode = 'heat')"
+                         which is right only for invalid readings; to count some steps, make the condition \
+                         the last argument, as in {name}(kwh, mode = 'heat')"
                     ));
                 }
                 (Node::Call(Function::TimeWeightedMean | Function::TimeWeightedSum), Some(field)) => {
                     self.advise(format!(
-                        "the condition on {field} removes points, and the previous value holds through them; to \
-                         count them as 0, use CASE in the argument"
+                        "the condition on {field} removes points, and the previous value holds through \
+                         them; if every point has {field}, CASE in the argument can count them as 0"
                     ));
                 }
                 _ => {}

@@ -36,8 +36,11 @@ impl Scope<'_> {
             (Function::Cast, [value, Expr::String(kind)]) => self.bind_cast(value, kind, at).await,
             (Function::Lag, [value]) => {
                 let value = self.bind_expr(value, at).await?;
-                let kind = exact_type(&value);
-                Ok(Typed::call(function, vec![without_nan(Typed { kind, ..value })]))
+                let value = match exact_type(&value) {
+                    Type::Tag => Typed { kind: Type::String, ..null_if_missing(value) },
+                    kind => without_nan(Typed { kind, ..value }),
+                };
+                Ok(Typed::call(function, vec![value]))
             }
             _ => {
                 let mut bound = Vec::with_capacity(args.len());

@@ -35,7 +35,7 @@ pub(crate) struct BoundSelect {
     pub computed_tags: Vec<ComputedTag>,
     /// The keys that sort whole series, each with whether it ascends.
     pub series_order: Vec<(SeriesKey<Typed>, bool)>,
-    /// Whether the columns in `series_order` are this query's output columns, rather than those of its sources.
+    /// Whether `series_order` reads this query's output columns, rather than those of its sources.
     pub ranks_rows: bool,
     pub dialect: Dialect,
     /// Whether the rows go straight to INTO.

@@ -177,13 +177,16 @@ fn check_step_args(function: Function, mut args: &[Expr]) -> Result<()> {
             [] => args,
             [Expr::Duration(1..), rest @ ..] => rest,
             [unit @ Expr::Duration(_), ..] => bail!("duration argument must be positive, got {unit}"),
+            [Expr::Integer(_) | Expr::Number(_), ..] => {
+                bail!("second argument must be a duration; a tolerance follows it")
+            }
             _ => bail!("second argument must be a duration"),
         };
     }
     match args {
         [] | [Expr::Integer(0..) | Expr::Number(0.0..)] => Ok(()),
         [.., other] => bail!(
-            "{}() takes a tolerance of 0 or more, then a condition on fields, tags or date parts, got {other}",
+            "{}() takes a tolerance of 0 or more, and last a condition on points; {other} does not fit there",
             function.name()
         ),
     }

@@ -1,5 +1,6 @@
 //! Semantic checks of the clauses and functions that InfluxDB lacks.
 
+use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{BinaryOp, CASE, Call, Expr, Field, Fill, SelectStatement, Source};
 use tidemark_model::FieldType;
 
@@ -171,10 +172,12 @@ impl Compiler {
 impl CompiledSelect {
     /// Returns whether `integral` can count only the time that the date parts in WHERE select.
     pub(super) fn can_schedule_integrals(&self) -> bool {
-        let is_on_time =
-            |term: &Expr| contains(term, &|it| part_of(it).is_some()) && references(term).is_empty();
+        // Shorter parts alone thin out the points, as `date_part('minute', time) = 0` does.
+        let is_period =
+            |it: &Expr| part_of(it).is_some_and(|it| it.resolution() >= DatePart::Hour.resolution());
+        let is_schedule = |term: &Expr| contains(term, &is_period) && references(term).is_empty();
         self.results().any(|it| calls_any(it, |it| it == Function::Integral))
-            && self.condition.iter().flat_map(|it| operands(it, BinaryOp::And)).any(is_on_time)
+            && self.condition.iter().flat_map(|it| operands(it, BinaryOp::And)).any(is_schedule)
             && self.statement.computed_tags.is_empty()
             && self.check_combined_columns().is_ok()
     }

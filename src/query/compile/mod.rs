@@ -452,6 +452,9 @@ impl Compiler {
                     return self.check_call(call, *wildcard_allowed);
                 };
                 function.check_argument_count(call.args.len())?;
+                if function == Function::Lag && !wildcards_in(expr).is_empty() {
+                    return fail("unsupported expression with wildcard: lag()");
+                }
                 self.has_row_function |= function.class() == Class::Row;
                 let wildcard_allowed =
                     if function.class() == Class::Row { &mut false } else { wildcard_allowed };

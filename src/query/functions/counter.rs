@@ -75,7 +75,7 @@ enum Selection {
     Counted,
     /// The condition argument is false. The window still has a result.
     Skipped,
-    /// The schedule excludes its time.
+    /// The schedule excludes its time, or the series lacks a field of the condition.
     Excluded,
 }
 
@@ -171,9 +171,14 @@ impl<'a, 'p> Counter<'a, 'p> {
                 }
                 None => None,
             };
+            let rejected = if condition.is_some_and(|it| it.lacks_field()) {
+                Selection::Excluded
+            } else {
+                Selection::Skipped
+            };
             let selection = |row: usize| match (&scheduled, &counted) {
                 (Some(scheduled), _) if !scheduled.get(row - rows.start) => Selection::Excluded,
-                (_, Some(counted)) if !counted.get(row - rows.start) => Selection::Skipped,
+                (_, Some(counted)) if !counted.get(row - rows.start) => rejected,
                 _ => Selection::Counted,
             };
             let input =
@@ -237,7 +242,7 @@ impl<'a, 'p> Counter<'a, 'p> {
         self.account_for(1).await
     }
 
-    /// Adds the area from the last point of a segment to the `next` segment, or for as long as its value holds.
+    /// Adds the area from the last point of a segment to the `next` segment, or while its value holds.
     async fn add_area(&mut self, segment: Segment, next: Option<Segment>) -> Result<()> {
         let (time, value) = (segment.last.0, segment.last_value());
         let (until, slope) = match (self.function.hold(), next) {

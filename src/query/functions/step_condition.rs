@@ -91,6 +91,11 @@ pub(crate) struct SeriesCondition<'a> {
 }
 
 impl SeriesCondition<'_> {
+    /// Returns whether the series has no value for some field, so that a result of 0 would mislead.
+    pub(crate) fn lacks_field(&self) -> bool {
+        self.histories.iter().any(|it| it.changes.times.len() == 1)
+    }
+
     /// Returns which of the steps that end at `times` are selected.
     pub(crate) async fn select(&self, times: &[i64], context: &QueryContext) -> Result<Bitmap> {
         let string_bytes: usize = self.histories.iter().map(|it| it.string_bytes_max * times.len()).sum();

@@ -4,8 +4,8 @@
 
 mod batches;
 mod copies;
-mod integer_targets;
 mod kept;
+mod target_types;
 
 use std::ops::Range;
 
@@ -25,9 +25,9 @@ use super::source::resolve_policy;
 use batches::Batches;
 pub use batches::{PointRows, PointWriter};
 use copies::CopyCheck;
-use integer_targets::IntegerTargets;
 use kept::KeptFilter;
 pub use kept::KeptWindows;
+use target_types::TargetTypes;
 
 /// A row that is being written also exists as a slice of its batch, as a point and in a shard's batch.
 const WRITE_COPIES: u64 = 4;
@@ -117,11 +117,8 @@ async fn add_rows<D: DataSource, W: PointWriter>(
     let (plan, mut annotations) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let mut fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
-    let former_integers =
-        Vec::from_iter(annotations.former_integers.iter().map(|at| (*at, fields[*at].clone())));
-    fields.extend(former_integers.iter().map(|column| column.1.clone()));
-    let catalog = Catalog { source, context: &context.query };
-    let mut integers = IntegerTargets::new(catalog, resolve_policy(source, target)?, former_integers);
+    let (catalog, policy) = (Catalog { source, context: &context.query }, resolve_policy(source, target)?);
+    let mut types = annotations.may_have_new_types.then(|| TargetTypes::new(catalog, policy, &plan.names));
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, target, &context.query));
     let mut charge = context.query.charge();
     let mut copy = CopyCheck::new(statement, &plan, context);
@@ -140,8 +137,9 @@ async fn add_rows<D: DataSource, W: PointWriter>(
         if let Some(filter) = &mut filter {
             Box::pin(filter.apply(&mut batch, &measurement, source, context)).await?;
         }
-        if fields.len() > plan.names.len() {
-            Box::pin(integers.split(&mut batch, &measurement)).await?;
+        if let Some(types) = &mut types {
+            fields.truncate(plan.names.len());
+            Box::pin(types.adapt(&mut batch, &measurement, &mut fields)).await?;
         }
         let tags: Vec<(Vec<u8>, Vec<u8>)> = plan
             .dimensions
@@ -171,7 +169,7 @@ async fn add_rows<D: DataSource, W: PointWriter>(
             context.query.consume_cpu_budget(SERIES_NS).await?;
         }
     }
-    annotations.warning = integers.truncated.map(|name| {
+    annotations.warning = types.and_then(|it| it.truncated).map(|name| {
         format!(
             "{name} was truncated in the shard groups that already store it as an integer; to keep its \
              fraction there, write it under another name, or use DROP FIELD first"
@@ -378,6 +376,9 @@ mod tests {
         let query = "max(r) AS r INTO k FROM (SELECT n / 2 AS r FROM m WHERE n IS NOT NULL) WHERE time < 2w \
                      GROUP BY time(1w)";
         assert_eq!(written(&source, query, None), "k r=Integer(2) 0|k r=3.5) 604800000000000");
+        write(&mut source, "db", "", 1, "k f=0.5 0");
+        let query = "max(n) AS f INTO k FROM (SELECT n FROM m WHERE n IS NOT NULL) WHERE time < 1w";
+        assert_eq!(written(&source, query, None), "k f=5 1");
     }
 
     #[test]

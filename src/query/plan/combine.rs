@@ -62,7 +62,7 @@ impl Planner<'_> {
             }
         }
         let (mut plan, mut parts) = (self.empty_plan(dimensions), Vec::new());
-        let tags = select.tags_of_parts(groups.iter().map(|group| &group.1[0]), &plan.dimensions)?;
+        let tags = select.tags_of_parts(groups.iter().map(|group| &group.1[0]), &plan.dimensions);
         for ((_, calls), only_tags) in groups.into_iter().zip(tags) {
             let calls_at = calls.iter().map(|call| positions[call]).collect();
             let dimensions = match &only_tags {
@@ -183,7 +183,7 @@ impl BoundSelect {
         &self,
         calls: impl Iterator<Item = &'a Typed>,
         dimensions: &[String],
-    ) -> Result<Vec<Option<Vec<usize>>>> {
+    ) -> Vec<Option<Vec<usize>>> {
         // The tags that the measurements of each call have. `None` if it is not repeated, or reads none.
         let stored = Vec::from_iter(calls.map(|call| {
             let is_read = |at: usize| call.columns().any(|it| it.is_repeated && it.place_in(at).is_some());
@@ -206,13 +206,9 @@ impl BoundSelect {
             Some(Vec::from_iter((0..dimensions.len()).filter(|at| !is_lacked(at))))
                 .filter(|it| it.len() < own.len())
         };
-        if stored.iter().flatten().next().is_some() && stored.iter().flatten().all(|own| kept(own).is_some())
-        {
-            bail!(
-                "the groups of the join can never match, because no measurement has all of the GROUP BY tags"
-            );
-        }
-        Ok(stored.iter().map(|own| own.as_ref().and_then(kept)).collect())
+        // Without a measurement that has all tags, nothing would determine the groups.
+        let has_groups = stored.iter().flatten().any(|own| kept(own).is_none());
+        stored.iter().map(|own| own.as_ref().filter(|_| has_groups).and_then(kept)).collect()
     }
 }
 

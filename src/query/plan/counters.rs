@@ -66,7 +66,7 @@ impl Planner<'_> {
             it.as_column().map(|_| ScanExpr::column(columns.iter().position(|column| *column == it)))
         };
         Ok(StepCondition {
-            condition: ColumnExpr::compile(condition, IntegerDivision::Float, &mut leaf)?,
+            condition: ColumnExpr::compile(condition, IntegerDivision::Integer, &mut leaf)?,
             states,
         })
     }

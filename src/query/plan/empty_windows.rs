@@ -83,7 +83,7 @@ impl BoundSelect {
             return false;
         }
         let keys = reader.series_order.iter().filter_map(|key| match &key.0 {
-            SeriesKey::Value(value) => Some(value),
+            SeriesKey::Value(value) if !reader.ranks_rows => Some(value),
             _ => None,
         });
         let reads_rows = |it: &Typed| it.function().is_some() && it.args[0].calls().next().is_none();
@@ -116,15 +116,14 @@ impl BoundSelect {
         let output = call.args[0].as_column().and_then(|it| it.place_in(at));
         let is_count = output.is_some_and(|it| inner.fields[it].function() == Some(Function::Count));
         let is_zero = matches!(value, Cell::Constant(Value::Integer(0) | Value::Float(0.0)));
+        let has_default = call.args[0].node == Node::Call(Function::Coalesce) && call.args[0].args.len() > 1;
         match call.function() {
-            Some(Function::Sum) => is_whole && is_zero && (is_count || call.args[0].node == COALESCE),
+            Some(Function::Sum) => is_whole && is_zero && (is_count || has_default),
             Some(Function::Max) => is_whole && is_count,
             _ => false,
         }
     }
 }
-
-const COALESCE: Node = Node::Call(Function::Coalesce);
 
 /// Returns whether an empty window gives a value to a function of windows, which affects its other results.
 fn feeds_function(field: &Typed) -> bool {

@@ -109,8 +109,8 @@ impl BoundSelect {
 }
 
 impl Planner<'_> {
-    /// Plans a query that calls `total` or `lag`. Its source computes everything else, and the arguments of the
-    /// calls.
+    /// Plans a query that calls `total` or `lag`. Its source computes everything else, and the arguments of
+    /// the calls.
     pub(super) async fn plan_over_results(
         &self,
         dimensions: Vec<String>,

@@ -75,8 +75,8 @@ pub(crate) struct Part {
     /// Indexes into the plan's sources. `earlier` returns each series' last point before the time range.
     pub source: usize,
     pub earlier: Option<usize>,
-    /// Set if the sources group by only these of the plan's dimensions. Each result then applies to all groups
-    /// that agree with it.
+    /// Set if the sources group by only these of the plan's dimensions. Each result then applies to all
+    /// groups that agree with it.
     pub only_tags: Option<Vec<usize>>,
 }
 

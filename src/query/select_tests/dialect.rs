@@ -32,6 +32,8 @@ fn quotient_keeps_its_fraction_only_in_a_statement_with_an_extension() {
         ("count(n) FROM m WHERE n / 10 > 0.1", EMPTY),
         ("count(n) FROM m WHERE n / 10 > 0.1 AND v IS NOT NULL", "[[0,3"),
         ("count(n) FROM m WHERE date_part('second', time) / 20 = 1", "[[0,2"),
+        ("count(n) FROM m WHERE n / 4 >= 1 AND n / 4 <= 1 AND v IS NOT NULL", "[[0,1"),
+        ("count(n) FROM m WHERE (n + 1) / n > 1 AND v IS NOT NULL", "[[0,4"),
         ("sum(q & 1) FROM (SELECT n / 2 AS q FROM m)", "[[0,1"),
     ]);
 }
@@ -86,6 +88,10 @@ fn extended_subquery_keeps_its_direction_names_and_series() {
 fn series_are_ranked_by_the_rows_of_a_column() {
     check(&[
         (
+            "sum(x), max(x) AS y FROM (SELECT sum(v) AS x FROM m RANGE GROUP BY time(10s)) SORDER BY max(y)",
+            "[[0,15,12",
+        ),
+        (
             "mean(v) AS l FROM m RANGE GROUP BY time(20s), a fill(none) SORDER BY max(l) DESC SLIMIT 1",
             "[[20,6",
         ),
@@ -102,11 +108,13 @@ fn join_repeats_a_measurement_that_lacks_a_tag() {
         let costs = Vec::from_iter(query_chunks(&source, &query).0.into_iter().map(|it| it.0 + &it.2[0]));
         assert_eq!(costs, ["oven2", "pump5"], "{query}");
     }
+    let single = "SELECT increase(energy.kwh) * mean(price.eur) FROM energy, price GROUP BY device";
+    assert_eq!(values(&source, single), EMPTY, "a price alone makes no series");
     let beside =
         query_chunks(&source, "SELECT sum(energy.kwh), mean(price.eur) FROM energy, price GROUP BY device");
     assert_eq!(beside.0.len(), 3, "columns that are only listed are not repeated");
     let crossed = "SELECT sum(energy.kwh) * sum(other.n) FROM energy, other GROUP BY *";
-    assert!(query_json(&source, crossed).contains("no measurement has all of the GROUP BY tags"));
+    assert!(run(&source, &crossed["SELECT ".len()..], true).messages[0].1.contains("no measurement has all"));
 }
 
 #[test]

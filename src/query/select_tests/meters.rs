@@ -28,6 +28,8 @@ fn condition_selects_steps_by_the_state_that_held_during_them() {
                 "increase(kwh, mode = 'heat') FROM p WHERE time >= 20s AND time < 60s GROUP BY time(20s)",
                 "[[20,3],[40,0",
             ),
+            ("increase(kwh, mode = 'heat') FROM p WHERE h = 'b'", EMPTY),
+            ("increase(kwh, date_part('second', time) / 25 = 1) FROM p WHERE h = 'a'", "[[0,6"),
             ("rate(kwh, 10s, mode = 'heat') FROM p", "[[0,1.5"),
             ("increase(kwh, date_part('second', time) < 25) FROM p", "[[0,1"),
             ("increase(k, m = 'heat') FROM (SELECT kwh AS k, mode AS m FROM p)", "[[0,3"),
@@ -59,6 +61,7 @@ fn time_weighted_sum_holds_values_up_to_their_age() {
             ("time_weighted_sum(w, 1s) FROM m WHERE time >= 5s AND time < 110s", "[[5,1910"),
             ("time_weighted_sum(w, 10s, 20s) FROM m WHERE time < 110s", "[[0,52"),
             ("time_weighted_sum(CAST(up AS integer), 1s) FROM m WHERE time < 105s", "[[0,15"),
+            ("time_weighted_sum(CASE WHEN up THEN 1 END, 1s) FROM m WHERE time < 105s", "[[0,15"),
             ("time_weighted_sum(w, 5) FROM m", "must be positive durations"),
         ],
     );
@@ -69,6 +72,7 @@ fn integral_counts_only_the_selected_time() {
     check(
         "m v=0 0\nm v=40 40",
         &[
+            ("integral(v) FROM m WHERE date_part('second', time) % 20 = 0", "[[0,800"),
             ("integral(v) FROM m WHERE date_part('second', time) < 10", "[[0,50"),
             ("integral(v) FROM m WHERE date_part('second', time) >= 10 ORDER BY time DESC", "[[0,750"),
         ],
@@ -84,9 +88,11 @@ fn lag_returns_the_previous_value_of_the_series() {
             ("s, lag(v) FROM m ORDER BY time DESC LIMIT 2 OFFSET 1", "[[20,\"off\",1],[10,\"on\",1"),
             ("s FROM m HAVING s != lag(s)", "[[20,\"off\""),
             ("v, lag(h) AS p FROM m HAVING p = 'a'", "[[20,4,\"a\""),
+            ("count(p) FROM (SELECT v, lag(h) AS p FROM m) GROUP BY date_part('hour', time)", "[[0,2,0"),
             ("v, (time - lag(time)) / 1s FROM m LIMIT 2", "[[0,1,null],[20,4,20"),
             ("lag(lag(v)) FROM m OFFSET 2", "[[30,1"),
             ("lag(sum(v)) FROM m WHERE time < 30s GROUP BY time(10s)", "[[0,null],[10,1],[20,1"),
+            (&format!("{}sqrt(v){} FROM m LIMIT 1", "lag(".repeat(30), ")".repeat(30)), "[[0,null"),
             ("v FROM m WHERE lag(v) > 1", "works only in the select list"),
             ("mean(lag(v)) FROM m", "works only in the select list"),
             ("mean(v) FROM m HAVING lag(v) > 1", "mixing aggregate and non-aggregate"),

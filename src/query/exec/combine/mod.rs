@@ -8,7 +8,7 @@ mod parts;
 mod periods;
 mod slices;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tidemark_engine::data::{Column, ColumnData};
@@ -110,7 +110,7 @@ impl<'a> CombineStream<'a> {
         }
     }
 
-    /// Returns the next group of the parts that have all tags. The first call reads the other parts to their end.
+    /// Returns the next group of the parts that have all tags. The first call reads all of the others.
     async fn next_group(&mut self) -> Result<Option<SeriesId>> {
         let (plan, combination, context) = (self.plan, self.combination, &self.context);
         let (name, mut groups) = (combination.name.as_deref(), Vec::new());
@@ -151,6 +151,8 @@ impl<'a> CombineStream<'a> {
         let types = &combination.types;
         let mut results: BTreeMap<DateKey, Vec<Points>> = BTreeMap::new();
         let mut memory = Reservation::new(&context);
+        // Repeated results alone make no rows.
+        let mut own_keys = BTreeSet::new();
         for (at, part) in combination.parts.iter().enumerate() {
             let reader = PartReader { plan, combination, part, group: &group, context: &context };
             let part_results = match &part.only_tags {
@@ -158,6 +160,9 @@ impl<'a> CombineStream<'a> {
                 Some(tags) => Box::pin(self.repeat(at, tags, &group)).await?,
             };
             for (key, points) in part_results {
+                if part.only_tags.is_none() && points.iter().any(|it| !it.times.is_empty()) {
+                    own_keys.insert(key.clone());
+                }
                 let calls = results
                     .entry(key)
                     .or_insert_with(|| types.iter().map(|kind| Points::empty(*kind, &[])).collect());
@@ -168,7 +173,7 @@ impl<'a> CombineStream<'a> {
                 context.consume_cpu_budget(CALL_NS * types.len() as u64).await?;
             }
         }
-        for (key, calls) in results {
+        for (key, calls) in results.into_iter().filter(|it| own_keys.contains(&it.0)) {
             self.emit(&group, &key, calls).await?;
         }
         Ok(())

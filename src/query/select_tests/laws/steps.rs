@@ -15,7 +15,7 @@ const BY_FIELD: &str = "s = 'heat'; s != 'heat'; s IS NULL\
     |b = true; b = false; b IS NULL\
     |v > 2; v <= 2; v IS NULL\
     |c > 5; c <= 5; c IS NULL\
-    |i / 2 > 1; i <= 2; i IS NULL\
+    |i / 2 > 1.2; i <= 2; i IS NULL\
     |v > i; v <= i; v IS NULL OR i IS NULL\
     |coalesce(u, 0) < 4; coalesce(u, 0) >= 4\
     |CASE WHEN b = true THEN 1 ELSE 0 END = 1; CASE WHEN b = true THEN 1 ELSE 0 END = 0";
@@ -74,6 +74,8 @@ pub(super) fn add_up(case: &Case) -> Outcome {
         0..=2 if is_argument => random.pick(BY_FIELD).to_owned(),
         // An integral connects the points of all of a group's series, so it has no parts by tag.
         3 if !is_integral => random.pick(BY_TAG).to_owned(),
+        // Without a longer part, minutes and seconds remove the points of an integral.
+        _ if is_integral => by_time(case).replace("date_part(", "0 * date_part('year', time) + date_part("),
         _ => by_time(case),
     });
 

@@ -135,7 +135,8 @@ pub(super) fn aggregate_sees_the_same_rows(case: &Case) -> Outcome {
         let condition = random.percent(50).then(|| condition(case, &alone, random.choose(&fields).as_str()));
         let tags = some_tags(case, &alone.tags);
         let mut groups = BTreeMap::<String, Vec<f64>>::new();
-        let is_tag = STORED_TAGS.iter().any(|tag| source.contains(&format!(" {tag} AS {field}")));
+        let is_tag = field.starts_with('x')
+            && STORED_TAGS.iter().any(|it| source.contains(&format!(" {it} AS {field}")));
         for row in &alone.rows {
             // An argument is evaluated for every row of results, but only for the points with its field.
             let is_read = generated.has_results || is_tag || row.values.contains_key(field);
