@@ -75,7 +75,7 @@ class Tester:
             cluster.load(seed, lines)
         for number in numbers:
             random = Random(f"{seed}/{number}")
-            query = Generator(random, self.boundaries).query(f"target{number}")
+            query = Generator(random, self.boundaries).statement(f"target{number}")
             resolve(self.oracle, query)
             if random.random() < MISTAKE_SHARE:
                 add_mistake(random, query)

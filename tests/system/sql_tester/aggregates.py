@@ -66,7 +66,8 @@ class Aggregation:
             sql = f"SELECT *, {argument} a0 FROM ({self.source}) WHERE {selected(query)}"
         else:
             sql = self.groups()
-        unfilled = query.fill == "none" or (query.fill == "null" and (query.outer or query.into))
+        drops_empty = query.into or (query.outer and not query.extended)
+        unfilled = query.fill == "none" or (query.fill == "null" and drops_empty)
         if query.window and not query.parts and not unfilled:
             values = ", ".join(f"{self.filled(n, call)} AS a{n}" for n, call in self.calls.items())
             sql = f"""

@@ -95,7 +95,7 @@ class Derivations:
             return value
         if name == "total":
             total = replace(add_derived(query, name, value), kind="float")
-            return self.scalars.arithmetic(value, total, nested=False) if random.random() < 0.5 else total
+            return self.scalars.arithmetic(value, total) if random.random() < 0.5 else total
         if name == "cumulative_sum" and query.window:
             return add_derived(query, name, value, random.choice(periods(query.window)))
         name, result = transform(random, query, value)

@@ -41,6 +41,17 @@ def combine(template: str, operands: list[Expr], kind: Kind = "boolean", sql: st
     )
 
 
+def quotient(left: Expr, right: Expr) -> Expr:
+    result = combine("({} / {})", [left, right], "float", "CASE WHEN {1} = 0 THEN {0} * 0 ELSE {0} / {1} END")
+    return replace(result, precision=max(result.precision, Precision.ROUNDED))
+
+
+def square_root(value: Expr) -> Expr:
+    """Returns a column. The root of a negative number is NaN, which becomes null only in a result."""
+    result = combine("sqrt({})", [value], "float", "CASE WHEN {0} >= 0 THEN sqrt({0}) END")
+    return replace(result, precision=Precision.ROUNDED)
+
+
 @dataclass
 class Expressions:
     random: Random
@@ -112,13 +123,18 @@ class Expressions:
         is_float = any(operand.kind == "float" for operand in operands)
         return combine(template + " END", operands, "float" if is_float else kinds[0])
 
-    def arithmetic(self, left: Expr, right: Expr, nested: bool) -> Expr:
+    def arithmetic(self, left: Expr, right: Expr) -> Expr:
         kind: Kind = "integer" if left.kind == right.kind == "integer" else "float"
-        # An outer query would truncate an integer quotient, and an approximate divisor may or may not be 0.
-        divisible = not (nested and kind == "integer") and right.precision != Precision.APPROXIMATE
-        if not divisible or self.random.random() < 0.6:
+        # An approximate divisor may or may not be 0.
+        if right.precision == Precision.APPROXIMATE or self.random.random() < 0.6:
             return combine(f"({{}} {self.random.choice('+-*')} {{}})", [left, right], kind)
-        sql = "CASE WHEN {1} = 0 THEN {0} * 0 ELSE {0} / {1} END"
-        result = combine("({} / {})", [left, right], "float", sql)
-        precision = max(result.precision, Precision.ROUNDED)
-        return Expr(result.influxql, result.sql, "float", precision, result.fields)
+        return quotient(left, right)
+
+    def quotient_comparison(self, left: Expr, right: Expr) -> Expr:
+        """Returns a term of WHERE, in which only = and != between integers divide as integers."""
+        operator = self.random.choice(["=", "!=", "IN", "<", "<=", ">", ">="])
+        bound = self.random.choice(["0", "1", "2", "-1", "0.5", "1.0", "1.5"])
+        value = quotient(left, right)
+        if operator in ("=", "!=", "IN") and left.kind == right.kind == "integer" and "." not in bound:
+            value = replace(value, sql=f"trunc({value.sql})")
+        return combine(f"{{}} {operator} {f'({bound})' if operator == 'IN' else bound}", [value])

@@ -7,8 +7,8 @@ from random import Random
 from . import data
 from .calls import AGES, add_call, transform
 from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived
-from .expressions import combine, date_part, group_tag, tag
-from .influxql import uses
+from .expressions import combine, date_part, group_tag, square_root, tag
+from .influxql import uses, uses_extension
 from .model import (
     ALL_TIME,
     COUNTERS,
@@ -94,7 +94,7 @@ def windows(query: Query) -> list[Window]:
 
 def may_be_refused(query: Query, having: Expr) -> bool:
     """Returns whether HAVING may ask for a count of 0 in a query that cannot have one."""
-    fills_counts = query.window and query.fill == "null" and not (query.outer or query.into or query.parts)
+    fills_counts = query.window and query.fill == "null" and not (query.into or query.parts)
     asks_for_zero = query.calls_any(["count"]) and re.search(r"( <?= 0| < 1| IN \(0)\b", having.influxql)
     return bool(asks_for_zero) and not fills_counts and query.fill not in NUMBERS
 
@@ -104,8 +104,10 @@ def qualify(field: Expr, measurement: str) -> Expr:
     return replace(field, influxql=f"{measurement}.{field.influxql}", sql=sql)
 
 
-def as_argument(value: Expr) -> Expr:
-    """Limits an expression to the points that have any of its fields."""
+def as_argument(query: Query, value: Expr) -> Expr:
+    """Limits an expression to the points that have any of its fields. All rows of an aggregate count."""
+    if any(inner.aggregated for inner in query.levels[1:]):
+        return value
     present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
     return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")
 
@@ -127,8 +129,15 @@ class Generator:
         names = [*PARTS, *["hour", "dow"] * 3]
         return [date_part(self.random.choice(names), query.zone) for _ in range(count)]
 
+    def statement(self, target: str) -> Query:
+        """Returns a random statement. If it has an INTO clause, it writes to the measurement `target`."""
+        while True:
+            query = self.query(target)
+            needs_extension = any(level.needs_extension for level in query.levels)
+            if not needs_extension or any(map(uses_extension, query.levels)):
+                return query
+
     def query(self, target: str = "", outer: Query | None = None) -> Query:
-        """Returns a random query. If it has an INTO clause, it writes to the measurement `target`."""
         tags = [name for name in data.TAGS if self.chance(0.65 if outer else 0.45)]
         measurements = [self.random.choice(data.MEASUREMENTS)]
         aggregated = self.chance(0.62 if outer else 0.8)
@@ -233,6 +242,8 @@ class Generator:
     def choose_where(self, query: Query) -> None:
         fields = source_fields(query)
         operands = [*fields, *source_tags(query) * 2]
+        numbers = [f for f in fields if f.numeric and not f.huge and f.precision != Precision.APPROXIMATE]
+        numbers += [number for number in numbers if number.kind == "integer"] * 2
         parts = self.some_parts(query, 2)
         if self.chance(0.06 if query.outer else 0.15):
             query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
@@ -241,6 +252,11 @@ class Generator:
                 name = self.random.choice(query.measurements)
                 term = self.expressions.comparison(qualify(self.random.choice(fields), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
+            elif numbers and self.chance(0.15):
+                left = self.random.choice(numbers)
+                right = self.random.choice([*numbers, Expr("2", "2", "integer"), Expr("4", "4", "integer")])
+                query.where.append(self.expressions.quotient_comparison(left, right))
+                query.needs_extension = True
             else:
                 operand = self.random.choice(operands)
                 if self.advanced(0.2):
@@ -255,6 +271,12 @@ class Generator:
         name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
         if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
             name = "case"
+        is_precise = column.numeric and not column.huge and column.precision != Precision.APPROXIMATE
+        if is_precise and "date_part" not in column.influxql and self.chance(0.04):
+            column = square_root(column)
+        # InfluxDB passes on NaN, and truncates a quotient of integers.
+        if (query.outer or query.into) and re.search(r"sqrt|stddev| / ", column.influxql):
+            query.needs_extension = True
         query.columns[name] = column
 
     def derive(self, query: Query, value: Expr, values: list[Expr], others: list[Expr]) -> Expr:
@@ -265,7 +287,7 @@ class Generator:
             return self.expressions.case(value, values, others)
         if value.numeric and not value.huge and self.chance(0.6 if query.join else 0.15):
             right = self.random.choice([o for o in values if o.numeric and not o.huge] or [value])
-            return self.expressions.arithmetic(value, right, query.outer is not None)
+            return self.expressions.arithmetic(value, right)
         return value
 
     def choose_columns(self, query: Query) -> None:
@@ -286,7 +308,7 @@ class Generator:
 
     def choose_raw_transformation(self, query: Query, argument: Expr) -> None:
         if self.advanced(0.3):
-            argument = as_argument(self.expressions.formula(argument, source_fields(query)))
+            argument = as_argument(query, self.expressions.formula(argument, source_fields(query)))
         value = add_call(self.random, query, "", argument)
         if not value.huge and self.advanced(0.4):
             short = query.bounds[1] < data.FUTURE and query.zone != CALENDAR_ONLY_ZONE
@@ -327,17 +349,17 @@ class Generator:
             argument = qualify(argument, name)
             if query.fill != "carry" and self.advanced(0.15):
                 formula = self.expressions.formula(argument, [qualify(field, name) for field in fields])
-                argument = replace(formula, sql=qualify(as_argument(formula), name).sql)
+                argument = replace(formula, sql=qualify(as_argument(query, formula), name).sql)
         elif same_points and query.calls:
             argument = query.calls[0].argument
         elif query.fill != "carry" and self.chance(0.12):
             others = source_tags(query) + self.some_parts(query)
-            argument = as_argument(self.expressions.case(argument, fields, others, numeric=True))
+            argument = as_argument(query, self.expressions.case(argument, fields, others, numeric=True))
         elif query.fill != "carry" and self.advanced(0.18):
             if not query.subquery and self.chance(0.2):
                 text = self.random.choice([MIXED, stored_field("txt")])
                 return self.expressions.conversion(text, numeric=True)
-            argument = as_argument(self.expressions.formula(argument, fields))
+            argument = as_argument(query, self.expressions.formula(argument, fields))
         return argument
 
     def derivations(self, query: Query) -> Derivations:
@@ -369,8 +391,8 @@ class Generator:
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
                 query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])
-        # The stddev of one point is NaN, which only looks like null, so nothing else may use it.
-        plain = query.fill in ("null", "none") and not (query.outer or query.into or query.transformation)
+        # The stddev of one point is NaN, which becomes null only in a result column.
+        plain = query.fill in ("null", "none") and not query.transformation
         argument = query.calls[0].argument
         if plain and argument.numeric and not argument.huge and self.chance(0.08):
             self.add_column(query, add_call(self.random, query, "stddev", argument))
@@ -388,8 +410,9 @@ class Generator:
             if self.chance(0.2):
                 keys.insert(self.random.randint(0, len(keys)), Expr("time", "t"))
             query.order = [(key, self.random.choice(DIRECTIONS)) for key in keys]
-        elif not query.outer:
-            query.descending = self.chance(0.25)
+        elif self.chance(0.15 if query.outer else 0.25):
+            query.descending = True
+            query.needs_extension |= query.outer is not None
 
     def choose_ranking(self, query: Query) -> None:
         ranking = Query(query.zone, query.measurements, query.tags, True, query.outer, query.subquery)
@@ -411,11 +434,12 @@ class Generator:
         if query.reads_ties and not query.aggregated:
             return
         # As in InfluxDB, a plain LIMIT counts the rows of each call separately.
-        filled = query.fill != "none" and not (query.outer or query.into or query.subquery)
+        filled = query.fill != "none" and not (query.into or query.subquery)
         aligned = len(query.calls) < 2 or filled or query.order or query.having or query.parts
         if aligned and self.chance(0.5 if query.order else 0.15):
             offsets = [0] if query.aggregated and not (query.window or query.parts) else [0, 0, 1, 3]
             query.row_limit = (self.random.randint(1, 8), self.random.choice(offsets))
+            query.needs_extension |= query.outer is not None and len(query.calls) > 1
         # In other queries, SLIMIT also counts the series that have no rows, as in InfluxDB.
         extended = query.having or query.join or query.parts or query.fill == "carry" or query.computed
         counts_rows = extended or query.calls_any(COUNTERS)

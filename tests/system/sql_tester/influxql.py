@@ -5,8 +5,7 @@ from dataclasses import replace
 
 from .model import Query
 
-CALENDAR = r"date_part|date_trunc|\d(mo|y)\b|shift"
-EXTENSION = CALENDAR + r"|HAVING|ORDER BY|CASE|increase|rate|time_weighted_mean|carry|\([a-z]+\.[a-z]"
+EXTENSION = r"date_part|date_trunc|\d(mo|y)\b|HAVING|SORDER|CASE|increase|rate|time_weighted|carry"
 EXTENSION += r"|CAST|coalesce| IS |now\("
 
 
@@ -20,7 +19,8 @@ def has_expression_argument(query: Query) -> bool:
 
 
 def uses_extension(query: Query) -> bool:
-    return bool(query.derived or query.computed) or has_expression_argument(query) or uses(query, EXTENSION)
+    clauses = query.derived or query.computed or query.order or query.join
+    return bool(clauses) or has_expression_argument(query) or uses(query, EXTENSION)
 
 
 def clause(keyword: str, items: list[str], separator: str = ", ") -> str:
@@ -44,7 +44,8 @@ def render(query: Query) -> str:
     if query.having:
         text += f" HAVING {query.having.influxql}"
     keys = [key.influxql + direction for key, direction in query.order]
-    text += clause("ORDER BY", ["time DESC"] if query.descending and not query.outer else keys)
+    inherits_direction = query.outer and not query.extended
+    text += clause("ORDER BY", ["time DESC"] if query.descending and not inherits_direction else keys)
     for prefix, limit in (("", query.row_limit), ("S", query.series_limit)):
         if prefix and query.ranking:
             text += clause("SORDER BY", [key.influxql + direction for key, direction in query.ranking.order])

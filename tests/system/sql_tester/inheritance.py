@@ -1,26 +1,30 @@
-"""Decides the zone, direction and time range in which each level of a finished query runs."""
+"""Decides the dialect, zone, direction and time range in which each level of a finished query runs."""
 
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 
-from .influxql import CALENDAR, uses, uses_extension
+from .influxql import uses_extension
 from .model import HOUR, Query, Range
 from .oracle import Oracle
 
 
 def resolve(oracle: Oracle, query: Query) -> None:
-    passes_zone = uses(query, CALENDAR) or any(map(uses_extension, query.levels[1:]))
-    for inner in query.levels[1:]:
-        if inner.omits_zone and not passes_zone:
-            inner.zone = "UTC"
+    extended = any(map(uses_extension, query.levels))
+    for level in query.levels:
+        level.extended = extended
+    if not extended:
+        # In InfluxDB, a subquery inherits the direction, but not the zone.
+        for inner in query.levels[1:]:
+            inner.descending = query.descending
+            if inner.omits_zone:
+                inner.zone = "UTC"
     set_range(oracle, query, query.bounds)
 
 
 def set_range(oracle: Oracle, query: Query, results: Range) -> None:
     query.result_range, query.read_range = results, widened(oracle, query, *results)
     if inner := query.subquery:
-        inner.descending = query.descending and not inner.order
         # Unless its range is narrower, a subquery reads as far as the outer query does.
         start, end = inner.bounds
         start = query.read_range[0] if start == query.bounds[0] else start

@@ -82,6 +82,8 @@ class Query:
     subquery: "Query | None" = None
     omits_zone: bool = False
     inherits_window: bool = False
+    # Set by `inheritance.resolve`: whether any level of the statement has an extension.
+    extended: bool = False
     groups_by_wildcard: bool = False
     join: bool = False
     into: str = ""
@@ -111,6 +113,8 @@ class Query:
     # Keys and their directions. Empty if the order is only by time, which `descending` then describes.
     order: list[tuple[Expr, str]] = field(default_factory=list)
     descending: bool = False
+    # Whether this level has something that InfluxDB refuses, or for which only InfluxDB is an oracle.
+    needs_extension: bool = False
     # A query without windows, whose `order` has the keys of SORDER BY.
     ranking: "Query | None" = None
     # Each is a limit and an offset.

@@ -74,7 +74,7 @@ class Scalars(Expressions):
         if value.huge or not value.numeric or self.random.random() < 0.4:
             return self.scalar(value, others, numeric=True)
         numbers = [other for other in others if other.numeric and not other.huge]
-        return self.arithmetic(value, self.random.choice([*numbers, self.literal(value.kind)]), nested=False)
+        return self.arithmetic(value, self.random.choice([*numbers, self.literal(value.kind)]))
 
     def time_value(self, value: Expr, zone: str) -> Expr:
         """Returns another time, or a duration, that is computed from a time."""

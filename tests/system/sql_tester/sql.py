@@ -35,7 +35,7 @@ def results(oracle: Oracle, now: int) -> Results:
 
 def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
     """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
-    ranking = replace(ranking, zone=query.zone, descending=query.descending)
+    ranking = replace(ranking, zone=query.zone, descending=query.descending, extended=True)
     ranking = over_range(oracle, ranking, query.result_range)
     keys = {n: key for n, (key, _) in enumerate(ranking.order) if key.influxql not in query.tags}
     values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
@@ -61,11 +61,6 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
     return f"FROM ({sql}) QUALIFY {rank} BETWEEN {offset + 1} AND {offset + count}"
 
 
-def outer_tags_first(query: Query) -> list[str]:
-    outer = outer_tags_first(query.outer) if query.outer else []
-    return [name for name in dict.fromkeys(outer + query.tags) if name in query.tags]
-
-
 def translate(oracle: Oracle, query: Query, now: int) -> str:
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
@@ -75,8 +70,7 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     # DuckDB sorts nulls last in both directions.
     keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
     row_order = ", ".join([*keys, f"t{reverse}", *parts])
-    by_tags = identity if keys or query.ranking or query.computed else ["series", *outer_tags_first(query)]
-    by_tags = [group_tag(query, name).sql for name in by_tags]
+    by_tags = [group_tag(query, name).sql for name in identity]
     series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in by_tags])
     in_series = f"OVER (PARTITION BY {', '.join(identity)} ORDER BY {row_order})"
     if keys:
