@@ -26,7 +26,7 @@ def month_number(clock: datetime) -> int:
 def counterpart(time: int, length: Window, zone: str) -> int | None:
     """Returns the time that `shift` pairs with a time, if there is one."""
     if length.hours % 24:
-        return time - length.hours * HOUR
+        return time - length.duration
     clock = local(time, zone)
     year, month = divmod(month_number(clock) - length.months, 12)
     try:

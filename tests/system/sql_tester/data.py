@@ -24,6 +24,10 @@ BUSY = [START + 271 * DAY, START + 488 * DAY]
 CLOCK_CHANGES = {
     1_679_792_400 * 10**9: "Europe/Berlin", 1_698_541_200 * 10**9: "Europe/Berlin",
     1_699_164_000 * 10**9: "America/New_York",
+    # These change by half an hour.
+    1_680_361_200 * 10**9: "Australia/Lord_Howe", 1_696_087_800 * 10**9: "Australia/Lord_Howe",
+    # These repeat the hour before midnight, and skip the one after it.
+    1_679_799_600 * 10**9: "America/Asuncion", 1_696_132_800 * 10**9: "America/Asuncion",
 }
 MEASUREMENTS = ["power", "flow", "net"]
 TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
@@ -50,12 +54,12 @@ PAST_POINTS, FUTURE_POINTS = 350, 12
 
 def timestamp(random: Random, boundaries: list[int]) -> int:
     draw = random.random()
-    if draw < 0.12:
-        day = random.choice(list(CLOCK_CHANGES)) + random.randint(-1, 1) * DAY
+    if draw < 0.2:
+        day = random.choice(list(CLOCK_CHANGES)) + random.choice([-1, 0, 0, 1]) * DAY
         return day + random.randrange(-8, 8) * HOUR // 4
-    if draw < 0.42:
+    if draw < 0.47:
         return random.randrange(START, END)
-    if draw < 0.65:
+    if draw < 0.68:
         return random.choice(BUSY) + random.randrange(-7 * 48, 7 * 48) * HOUR // 2
     return random.choice(boundaries) + random.choice([0, 0, 0, -1, -1, 1, HOUR // 2, -HOUR // 2, HOUR])
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from .calls import add_call, functions, transform
-from .model import COUNTERS, Derived, Expr, Precision, Query, Window
+from .model import COUNTERS, DAY, Derived, Expr, Precision, Query, Window
 from .scalars import Scalars
 
 MONTH, YEAR = Window("1mo", 1), Window("1y", 12)
@@ -15,13 +15,13 @@ SHORT_PERIODS = [ONE_DAY, WEEK, Window("1w, 4d", hours=168, sql_offset="4 days")
 
 def multiple(window: Window, count: int) -> Window:
     months, hours = window.months * count, window.hours * count
-    return Window(f"{months}mo" if months else f"{hours}h", months, hours)
+    return Window(f"{months}mo" if months else f"{round(hours * 60)}m", months, hours)
 
 
 def shift_lengths(window: Window | None) -> list[Window]:
     if not window:
         return [Window("5h", hours=5), ONE_DAY, WEEK, MONTH, MONTH, YEAR]
-    if 0 < window.hours <= 24:
+    if window.hours and DAY % window.duration == 0:
         return [multiple(window, 1), multiple(window, 3), ONE_DAY, ONE_DAY, WEEK, MONTH, Window("7mo", 7)]
     return [multiple(window, count) for count in (1, 1, 2, 4, 12) if window.months * count <= 24]
 
@@ -30,9 +30,10 @@ def periods(window: Window) -> list[Window]:
     """Returns periods that consist of whole windows."""
     if window == MONTH:
         return CALENDAR_PERIODS
-    if window.hours == 1:
+    divides_days = window.hours and DAY % window.duration == 0 and "," not in window.influxql
+    if divides_days and 6 % window.hours == 0:
         return [ONE_DAY, Window("1d, 6h", hours=24, sql_offset="6 hours")]
-    if 0 < window.hours <= 24:
+    if divides_days:
         return SHORT_PERIODS
     period = multiple(window, 2 if window.months >= 12 else 3)
     _, comma, offset = window.influxql.partition(",")

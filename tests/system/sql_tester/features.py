@@ -8,7 +8,7 @@ from .influxql import has_expression_argument, uses
 from .model import COUNTERS, HOUR, Query, Row
 
 PATTERNS = {
-    "calendar window": r"time\(\d+(mo|y)", "calendar offset": r"time\(\w+,", "date_part": "date_part",
+    "calendar window": r"time\(\d+(mo|y)", "calendar offset": r"time\(\d+(mo|y),", "date_part": "date_part",
     "GROUP BY date_part": r"GROUP BY (time\([^)]*\), )?date_part", "HAVING": "HAVING",
     "ORDER BY": r" ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
     "IN": "(?<!NOT) IN ", "NOT IN": "NOT IN", "CASE": "CASE", "CASE argument": r"\w\(CASE",
@@ -29,7 +29,8 @@ def is_regrouped(level: Query) -> bool:
 # A query has one of these features if any of its levels does.
 PROPERTIES: dict[str, Callable[[Query], object]] = {
     "inherited zone": lambda level: level.omits_zone and level.zone != "UTC",
-    "hourly window": lambda level: level.window and level.window.hours == 1,
+    "hourly window": lambda level: level.window and 0 < level.window.hours < 12,
+    "fixed window with offset": lambda level: level.window and uses(level, r"time\(\d+[mhdw],"),
     "inherited window": lambda level: level.inherits_window,
     "regrouped subquery": is_regrouped,
     "  raw transformation": lambda level: is_regrouped(level) and level.transformation and not level.window,

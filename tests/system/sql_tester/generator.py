@@ -35,12 +35,27 @@ CALENDAR_WINDOWS = [
     Window("1mo, 4d1h30m", 1, sql_offset="4 days 90 minutes"),
     Window("1mo, 1d1h45m", 1, sql_offset="1 day 105 minutes"),
 ]
-SHORT_WINDOWS = [Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168)]
-LONG_WINDOWS = [Window("1w", hours=168), Window("30d", hours=720)]
+SHORT_WINDOWS = [
+    Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168), Window("17h", hours=17),
+    # These start at times that some zone skips or repeats.
+    Window("1d, 150m", hours=24, sql_offset="150 minutes"),
+    Window("1d, 105m", hours=24, sql_offset="105 minutes"),
+    Window("1d, -30m", hours=24, sql_offset="-30 minutes"),
+    Window("12h, 2h", hours=12, sql_offset="2 hours"),
+]
+LONG_WINDOWS = [
+    Window("1w", hours=168), Window("30d", hours=720),
+    # Clocks change on Sundays.
+    Window("1w, 3d", hours=168, sql_offset="3 days"),
+    Window("1w, 3d2h15m", hours=168, sql_offset="3 days 135 minutes"),
+]
+# These are shorter than a clock change, as long, or a little longer.
+HOURLY_WINDOWS = [
+    *[Window("1h", hours=1)] * 3, Window("30m", hours=0.5), Window("45m", hours=0.75),
+    Window("90m", hours=1.5), Window("2h", hours=2), Window("3h", hours=3),
+    Window("1h, 15m", hours=1, sql_offset="15 minutes"), Window("2h, 30m", hours=2, sql_offset="30 minutes"),
+]
 SHORT_RANGE, HOURLY_RANGE = 20 * DAY, 2 * DAY
-HOURLY = Window("1h", hours=1)
-# Its clock changes skip midnight, where InfluxDB's fixed windows overlap.
-CALENDAR_ONLY_ZONE = "America/Asuncion"
 # The chance that a query reads a subquery, by its own depth.
 NESTING = [0.33, 0.25, 0]
 DIRECTIONS = ["", " ASC", " DESC", " DESC"]
@@ -84,12 +99,11 @@ def windows(query: Query) -> list[Window]:
     start, end = ranges[-1]
     if end > data.FUTURE:
         return [window for window in CALENDAR_WINDOWS if window.months >= 12 or start >= data.FUTURE]
-    changes = [time for time, zone in data.CLOCK_CHANGES.items() if zone == query.zone]
-    if end - start <= HOURLY_RANGE and any(abs(start - time) <= HOURLY_RANGE for time in changes):
-        return [HOURLY] * 8 + SHORT_WINDOWS
+    if end - start <= HOURLY_RANGE and any(abs(start - time) <= HOURLY_RANGE for time in data.CLOCK_CHANGES):
+        return HOURLY_WINDOWS * 2 + SHORT_WINDOWS
     if end - start <= SHORT_RANGE:
-        return CALENDAR_WINDOWS[:1] + ([] if query.zone == CALENDAR_ONLY_ZONE else SHORT_WINDOWS * 2)
-    return CALENDAR_WINDOWS + ([] if query.zone == CALENDAR_ONLY_ZONE else LONG_WINDOWS)
+        return CALENDAR_WINDOWS[:1] + SHORT_WINDOWS
+    return CALENDAR_WINDOWS + LONG_WINDOWS
 
 
 def may_be_refused(query: Query, having: Expr) -> bool:
@@ -142,8 +156,7 @@ class Generator:
         measurements = [self.random.choice(data.MEASUREMENTS)]
         aggregated = self.chance(0.62 if outer else 0.8)
         query = Query(self.random.choice(ZONES), measurements, tags, aggregated, outer)
-        hourly = any(level.window == HOURLY for level in outer_queries(query))
-        if outer and (self.chance(0.7) or hourly or query.zone == CALENDAR_ONLY_ZONE):
+        if outer and self.chance(0.7):
             query.zone, query.omits_zone = outer.zone, self.chance(0.7)
         windowed = aggregated and self.chance(0.65)
         self.choose_time_range(query, required=windowed or (aggregated and outer is not None))
@@ -231,7 +244,7 @@ class Generator:
             elif self.chance(0.25):
                 start = random.choice(data.BUSY) - random.randrange(8 * DAY)
                 end = start + random.randrange(SHORT_RANGE)
-            elif not query.outer and self.advanced(0.12):
+            elif not query.outer and self.chance(0.2):
                 change, query.zone = random.choice(list(data.CLOCK_CHANGES.items()))
                 start = change + random.randrange(-12, 4) * HOUR // 2 + random.choice([0, 0, DAY])
                 end = start + DAY + random.randrange(16) * HOUR // 2
@@ -311,7 +324,7 @@ class Generator:
             argument = as_argument(query, self.expressions.formula(argument, source_fields(query)))
         value = add_call(self.random, query, "", argument)
         if not value.huge and self.advanced(0.4):
-            short = query.bounds[1] < data.FUTURE and query.zone != CALENDAR_ONLY_ZONE
+            short = query.bounds[1] < data.FUTURE
             period = self.random.choice(CALENDAR_PERIODS + SHORT_PERIODS * short)
             query.transformation, value = "", add_derived(query, "cumulative_sum", value, period)
         else:

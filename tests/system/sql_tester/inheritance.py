@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from .influxql import uses_extension
-from .model import HOUR, Query, Range
+from .model import Query, Range
 from .oracle import Oracle
 
 
@@ -47,7 +47,7 @@ def widened(oracle: Oracle, query: Query, start: int, end: int) -> Range:
     """Extends a time range by the window that a transformation needs for its first result."""
     if not query.window or query.transformation in ("", "cumulative_sum"):
         return start, end
-    if length := query.window.hours * HOUR:
+    if length := query.window.duration:
         return (start, end + length) if query.descending else (start - length, end)
     table = oracle.windows(query.window, query.zone)
     if query.descending:

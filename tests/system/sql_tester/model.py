@@ -4,7 +4,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Literal
 
-HOUR = 3600 * 10**9
+MINUTE = 60 * 10**9
+HOUR = 60 * MINUTE
 DAY = 24 * HOUR
 Kind = Literal["float", "integer", "string", "boolean"]
 Row = tuple[Any, ...]
@@ -58,8 +59,12 @@ class Window:
 
     influxql: str
     months: int = 0
-    hours: int = 0
+    hours: float = 0
     sql_offset: str = "0 days"
+
+    @property
+    def duration(self) -> int:
+        return round(self.hours * 60) * MINUTE
 
 
 @dataclass(frozen=True)

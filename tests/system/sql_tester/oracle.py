@@ -5,7 +5,7 @@ from bisect import bisect_right
 
 import duckdb  # type: ignore[import-not-found]
 
-from .model import HOUR, Expr, Row, Window
+from .model import DAY, HOUR, Expr, Row, Window
 
 ZONES = [
     "UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Lord_Howe", "America/Asuncion",
@@ -86,23 +86,47 @@ class Oracle:
         """Returns the name of a table with each window's number `n`, start `lo` and exclusive end `hi`."""
         if (window, zone) not in self.window_tables:
             name = self.window_tables[window, zone] = f"windows{len(self.window_tables)}"
-            if window.months:
-                step, per_year = f"to_months(n::INT * {window.months})", 12 / window.months
-            else:
-                step, per_year = f"to_hours(n * {window.hours})", 8766 / window.hours
-            # In years since 1970. Only long windows are used with time ranges that reach the future.
-            first, last = (51, 56) if 0 < window.hours <= 24 else (42, 62 if window.hours else 110)
-            start = f"instant(clock, '{zone}')"
-            if window.hours == 1:
-                # A repeated hour is a window of its own.
-                first, last = 52, 54
-                start = f"epoch_ns(clock) - (SELECT utc_offset({10**18}, '{zone}'))"
+            starts = self.calendar_starts(window, zone) if window.months else self.fixed_starts(window, zone)
             self.run(f"""
-                CREATE TABLE {name} AS SELECT n, lo, lead(lo) OVER (ORDER BY n) hi FROM (
-                    SELECT n, {start} lo FROM (
-                        SELECT n, TIMESTAMP '1970-01-01' + {step} + INTERVAL '{window.sql_offset}' AS clock
-                        FROM range({int(first * per_year) - 2}, {int(last * per_year) + 4}) r(n)))""")
+                CREATE TABLE {name} AS SELECT row_number() OVER w n, lo, lead(lo) OVER w hi
+                FROM ({starts}) WINDOW w AS (ORDER BY lo)""")
         return self.window_tables[window, zone]
+
+    def calendar_starts(self, window: Window, zone: str) -> str:
+        clock = f"TIMESTAMP '1970-01-01' + to_months(n::INT * {window.months})"
+        return f"""
+            SELECT instant(clock, '{zone}') lo FROM (
+                SELECT {clock} + INTERVAL '{window.sql_offset}' AS clock
+                FROM range({42 * 12 // window.months - 2}, {110 * 12 // window.months + 4}) r(n))"""
+
+    def fixed_starts(self, window: Window, zone: str) -> str:
+        """Returns the instants at which the clock shows a multiple of the length, plus the offset."""
+        length = window.duration
+        phase = f"epoch_ns(TIMESTAMP '1970-01-01' + INTERVAL '{window.sql_offset}')"
+        # In days since 1970. Only calendar windows are used with time ranges that reach the future.
+        first, last = (19100, 19800) if window.hours < 12 else (18600, 20500)
+        first, last = (15300, 22700) if window.hours > 24 else (first, last)
+        # A long window reads a repeated or skipped time with the earlier offset, which thus lasts longer.
+        return f"""
+            WITH changes AS (
+                SELECT CASE WHEN {length} > abs(new - old) THEN new - old ELSE 0 END AS jump,
+                    t + greatest(jump, 0) AS old_end, t + greatest(-jump, 0) AS new_start, new
+                FROM {self.clock_changes(zone)} WHERE t > {first * DAY} AND t < {last * DAY}
+                UNION ALL SELECT 0, 0, {first * DAY}, utc_offset({first * DAY}, '{zone}'))
+            SELECT unnest(range(new_start + modulo({phase} - new - new_start, {length}), stop, {length})) lo
+            FROM (SELECT *, lead(old_end, 1, {last * DAY}) OVER (ORDER BY new_start) stop FROM changes)"""
+
+    def clock_changes(self, zone: str) -> str:
+        """Returns a table with the time `t` of each clock change, and the UTC offsets `old` and `new`."""
+        name = f'"{zone}"'
+        self.run(f"""
+            CREATE TABLE IF NOT EXISTS {name} AS
+            SELECT t, utc_offset(t - 1000, '{zone}') AS old, utc_offset(t, '{zone}') AS new FROM (
+                SELECT unnest(range(day + {HOUR // 4}, day + {DAY} + 1, {HOUR // 4})) t
+                FROM range({15300 * DAY}, {22700 * DAY}, {DAY}) r(day)
+                WHERE utc_offset(day, '{zone}') != utc_offset(day + {DAY}, '{zone}'))
+            WHERE old != new""")
+        return name
 
     def window_starts(self, window: Window, zone: str) -> list[int]:
         table = self.windows(window, zone)
@@ -121,8 +145,6 @@ class Oracle:
         months = self.windows(Window("1mo", months=1), zone)
         rows = self.run(f"""
             SELECT lo FROM {months} WHERE lo BETWEEN {start} AND {end}
-            UNION ALL SELECT t FROM range(3), (
-                SELECT t FROM range({start}, {end}, 1800000000000) r(t)
-                WHERE utc_offset(t, '{zone}') != utc_offset(t - 1000, '{zone}'))
+            UNION ALL SELECT t FROM range(3), {self.clock_changes(zone)} WHERE t BETWEEN {start} AND {end}
             ORDER BY 1""")
         return [row[0] for row in rows]
