@@ -4,7 +4,7 @@ The input has a row per point, and is not yet limited to the time range. The out
 (the name), the grouped tags, `t`, `pN` for each grouped date part, and `aN` for each call.
 """
 
-from .model import ALL_TIME, COUNTERS, DAY, Call, Expr, Query
+from .model import ALL_TIME, COUNTERS, DAY, SCHEDULED, Call, Expr, Query
 from .oracle import Oracle, part_sql, resolution
 
 # A last point that is further in the future is a forecast.
@@ -107,7 +107,7 @@ class Aggregation:
     def groups(self) -> str:
         """Returns a row for each group in which any call has a value."""
         calls = self.calls
-        classic = {n: call for n, call in calls.items() if call.function not in COUNTERS}
+        classic = {n: call for n, call in calls.items() if call.function not in SCHEDULED}
         selects = [self.classic(classic)] if classic else []
         selects += [self.counter(n, call) for n, call in calls.items() if n not in classic]
         columns = [f"a{n}" for n in calls]
@@ -144,20 +144,52 @@ class Aggregation:
 
     def counter(self, number: int, call: Call) -> str:
         stored = f"{self.keys}, stored_tags"
+        chosen = f"chosen{number}" if call.condition else "true"
         points = f"""
-            (SELECT {stored}, t, {call.argument.sql} AS v FROM ({self.source})) WHERE v IS NOT NULL
-            WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
-        if call.function == "time_weighted_mean":
-            return self.time_weighted_mean(number, call, points)
-        divisor = f"(sum(t - old_t) / {call.parameter}e9)" if call.function == "rate" else "1"
+            (SELECT {stored}, t, {call.argument.sql} AS v, {chosen} AS chosen FROM ({self.source}))
+            WHERE v IS NOT NULL WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
+        if call.function == "integral":
+            return self.integral(number, call)
+        if call.function.startswith("time_weighted"):
+            return self.time_weighted(number, call, points)
+        steps = f"sum(CASE WHEN old_v - v > {call.tolerance} THEN v ELSE v - old_v END) FILTER (chosen)"
+        total = f"coalesce({steps}, 0)::DOUBLE"
+        if call.function == "rate":
+            total = f"{steps} / (sum(t - old_t) FILTER (chosen) / {call.parameter}e9)"
         return f"""
             SELECT {self.keys}, lo AS t, sum(total) a{number} FROM (
-                SELECT {stored}, lo, sum(CASE WHEN v < old_v THEN v ELSE v - old_v END) / {divisor} total
+                SELECT {stored}, lo, {total} total
                 FROM (SELECT *, lag(v) OVER w old_v, lag(t) OVER w old_t FROM {points})
                 {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
+            WHERE total IS NOT NULL GROUP BY ALL"""
+
+    def slots(self) -> str:
+        """Returns the intervals from `slot_lo` to `slot_hi` that the schedule selects."""
+        step = resolution(self.query.schedule)
+        return f"""
+            SELECT t slot_lo, t + {step} slot_hi
+            FROM range({self.start // step * step}, {self.end}, {step}) r(t)
+            WHERE {conjunction(self.query.schedule)}"""
+
+    def integral(self, number: int, call: Call) -> str:
+        """Cuts the line between two points of a group into pieces, each within a window and a slot."""
+        in_range = "true" if self.query.subquery else f"t >= {self.start} AND t < {self.end}"
+        lines = f"""
+            SELECT *, lead(t) OVER w next_t, lead(v) OVER w next_v
+            FROM (SELECT {self.keys}, t, ({call.argument.sql})::DOUBLE AS v FROM ({self.source}))
+            WHERE v IS NOT NULL AND {in_range} WINDOW w AS (PARTITION BY {self.keys} ORDER BY t)"""
+        middle = "v + (next_v - v) * ((piece_lo - t) + (piece_hi - t)) / 2 / (next_t - t)"
+        return f"""
+            SELECT {self.keys}, lo AS t, fsum(area) / {call.parameter}e9 a{number} FROM (
+                SELECT *, greatest(part_lo, slot_lo) piece_lo, least(part_hi, slot_hi) piece_hi,
+                    ({middle}) * (piece_hi - piece_lo) area
+                FROM (
+                    SELECT *, greatest(t, lo) part_lo, least(next_t, hi) part_hi
+                    FROM ({lines}) JOIN {self.windows} ON t < hi AND next_t > lo)
+                JOIN ({self.slots()}) ON slot_lo < part_hi AND slot_hi > part_lo)
             GROUP BY ALL"""
 
-    def time_weighted_mean(self, number: int, call: Call, points: str) -> str:
+    def time_weighted(self, number: int, call: Call, points: str) -> str:
         query = self.query
         end = min(level.read_range[1] for level in query.levels)
         if end >= ALL_TIME[1] and self.start < self.now:
@@ -168,15 +200,10 @@ class Aggregation:
             CASE WHEN lead(t) OVER w < {end} THEN lead(t) OVER w
             WHEN t >= {self.forecast_start} THEN {forecast_end} ELSE {self.now} END"""
         ends = [following, *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
-        slots = f"SELECT {self.start} slot_lo, {end} slot_hi"
-        if query.schedule:
-            step = resolution(query.schedule)
-            slots = f"""
-                SELECT t slot_lo, t + {step} slot_hi
-                FROM range({self.start // step * step}, {self.end}, {step}) r(t)
-                WHERE {conjunction(query.schedule)}"""
+        slots = self.slots() if query.schedule else f"SELECT {self.start} slot_lo, {end} slot_hi"
+        divisor = "sum(held)" if call.function == "time_weighted_mean" else f"{call.parameter}e9"
         return f"""
-            SELECT {self.keys}, lo AS t, sum(v::DOUBLE * held) / sum(held) a{number} FROM (
+            SELECT {self.keys}, lo AS t, sum(v::DOUBLE * held) / {divisor} a{number} FROM (
                 SELECT *, least(held_hi, slot_hi) - greatest(held_lo, slot_lo) held FROM (
                     SELECT *, greatest(t, lo, {self.start}) held_lo, least(expiry, hi, {end}) held_hi
                     FROM (SELECT *, least({', '.join(ends)}) expiry FROM {points}), {self.windows}

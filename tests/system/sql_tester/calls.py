@@ -1,15 +1,20 @@
 """Generates the function calls of a query whose source, grouping and fill are already chosen."""
 
+import re
+from dataclasses import replace
 from random import Random
 
-from .model import COUNTERS, DAY, HOUR, Call, Expr, Kind, Precision, Query
+from .expressions import Expressions, date_part
+from .model import COUNTERS, DAY, HOUR, SCHEDULED, STEP_FUNCTIONS, Call, Expr, Kind, Precision, Query
 from .oracle import resolution
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]
-FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
+FLOAT_RESULTS = ["mean", "median", "stddev", *SCHEDULED]
 AGES = [1, HOUR // 2, 7 * HOUR, DAY, 7 * DAY, 10 * DAY + 1, 31 * DAY, 400 * DAY]
 # The oracle tests a schedule once for each slot of the time range. This allows two years of quarter hours.
 SLOTS_MAX = 100_000
+UNITS = [(1, ""), (3600, ", 1h"), (86400, ", 1d")]
+TOLERANCES = [0, 0.25, 1, 2.5, 5, 20]
 
 
 def counter_functions(query: Query) -> list[str]:
@@ -26,8 +31,10 @@ def counter_functions(query: Query) -> list[str]:
             return []
     start, end = query.bounds
     if query.schedule and (end - start) // resolution(query.schedule) > SLOTS_MAX:
-        return ["increase", "rate"]
-    return COUNTERS
+        return STEP_FUNCTIONS
+    # An integral merges the series of a group.
+    integrals = ["integral"] * 2 if query.schedule and not query.reads_ties else []
+    return COUNTERS + STEP_FUNCTIONS + integrals
 
 
 def functions(query: Query, argument: Expr) -> list[str]:
@@ -65,7 +72,7 @@ def result_kind(function: str, argument: Expr) -> Kind:
 
 
 def result_precision(query: Query, function: str, argument: Expr) -> Precision:
-    if query.fill == "linear" or function in ("stddev", "rate", "time_weighted_mean"):
+    if query.fill == "linear" or function in ("stddev", "rate", "integral") or "weighted" in function:
         return Precision.APPROXIMATE
     if function == "count":
         return Precision.EXACT
@@ -74,24 +81,39 @@ def result_precision(query: Query, function: str, argument: Expr) -> Precision:
     return Precision.ROUNDED if function == "mean" else Precision.EXACT
 
 
-def add_call(random: Random, query: Query, function: str, argument: Expr) -> Expr:
-    """Adds a call to a query, and returns an expression for its result."""
-    parameter, age, suffix = 1, 0, ""
+def step_condition(expressions: Expressions, query: Query, fields: list[Expr], tags: list[Expr]) -> Expr:
+    random = expressions.random
+    held = [replace(f, sql=re.sub(rf"\b{f.fields[0]}\b", f"held_{f.fields[0]}", f.sql)) for f in fields]
+    parts = [date_part(part, query.zone) for part in ("hour", "dow", "month")]
+    operands = random.choice([held, held, held + tags, held + parts, parts])
+    return expressions.condition(random.choice(operands), operands)
+
+
+def add_call(random: Random, query: Query, function: str, argument: Expr, steps: Expr | None = None) -> Expr:
+    """Adds a call to a query, and returns an expression for its result. `steps` is a counter's condition."""
+    parameter, age, tolerance, suffix = 1, 0, 0.0, ""
+    is_integral = function in ("integral", "time_weighted_sum")
     if function == "percentile":
         parameter = random.choice([5, 10, 25, 50, 75, 100])
         suffix = f", {parameter}"
-    elif function == "rate":
-        parameter, suffix = random.choice([(1, ""), (3600, ", 1h"), (86400, ", 1d")])
-    elif function == "time_weighted_mean" and random.random() < 0.4:
+    elif function == "rate" or is_integral:
+        parameter, suffix = random.choice(UNITS[1:] if function == "time_weighted_sum" else UNITS)
+    if function.startswith("time_weighted") and random.random() < 0.4:
         age = random.choice(AGES)
-        suffix = f", {age}ns"
-    call = Call(function, argument, parameter, age)
+        suffix += f", {age}ns"
+    if function in STEP_FUNCTIONS and random.random() < 0.4:
+        tolerance = random.choice(TOLERANCES)
+        suffix += f", {tolerance}"
+    if steps:
+        suffix += f", {steps.influxql}"
+    call = Call(function, argument, parameter, age, tolerance, steps)
     if call not in query.calls:
         query.calls.append(call)
     text = f"{function}({argument.influxql}{suffix})" if function else argument.influxql
     kind, precision = result_kind(function, argument), result_precision(query, function, argument)
     # Points can be a nanosecond apart, so rates, like the derivatives of raw values, can be huge.
     huge = (argument.huge and function != "count") or (function == "rate" and query.outer is not None)
+    huge |= is_integral and parameter < 86400
     return Expr(text, f"a{query.calls.index(call)}", kind, precision, huge=huge)
 
 

@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from .calls import add_call, functions, transform
-from .model import COUNTERS, DAY, Derived, Expr, Precision, Query, Window
+from .calls import add_call, functions, step_condition, transform
+from .expressions import nullable
+from .model import COUNTERS, DAY, STEP_FUNCTIONS, Derived, Expr, Precision, Query, Window
 from .scalars import Scalars
 
 MONTH, YEAR = Window("1mo", 1), Window("1y", 12)
@@ -49,6 +50,11 @@ def add_derived(query: Query, function: str, value: Expr, length: Window | None 
     return replace(value, influxql=text, sql=f"d{len(query.derived) - 1}", precision=precision)
 
 
+def add_lag(query: Query, value: Expr) -> Expr:
+    query.lags.append(nullable(value))
+    return replace(value, influxql=f"lag({value.influxql})", sql=f"l{len(query.lags) - 1}", is_tag=False)
+
+
 @dataclass
 class Derivations:
     """Adds functions to an aggregate query. `argument` generates the argument of a call."""
@@ -56,12 +62,17 @@ class Derivations:
     scalars: Scalars
     query: Query
     argument: Callable[[], Expr]
+    # Returns the fields and the tags that can select the steps of an argument.
+    operands: Callable[[Expr], tuple[list[Expr], list[Expr]]]
 
     def call(self, preferred: list[str] | None = None) -> Expr:
         random, argument = self.scalars.random, self.argument()
         names = functions(self.query, argument)
         names = [name for name in names if name in (preferred or [])] or names
-        return add_call(random, self.query, random.choice(names), argument)
+        name, steps = random.choice(names), None
+        if name in STEP_FUNCTIONS and random.random() < 0.5:
+            steps = step_condition(self.scalars, self.query, *self.operands(argument))
+        return add_call(random, self.query, name, argument, steps)
 
     def formula(self, value: Expr) -> Expr:
         """Returns an expression that uses `value`, and possibly another call."""

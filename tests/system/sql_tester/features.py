@@ -13,6 +13,7 @@ PATTERNS = {
     "ORDER BY": r" ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
     "IN": "(?<!NOT) IN ", "NOT IN": "NOT IN", "CASE": "CASE", "CASE argument": r"\w\(CASE",
     "increase": "increase", "rate": "rate", "time_weighted_mean": "time_weighted_mean",
+    "time_weighted_sum": "time_weighted_sum", "integral": "integral", "NaN": "sqrt|stddev",
     "fill(carry)": "carry", "fill(linear)": "linear", "fill(previous)": "previous",
     "percentile": "percentile", "transformation": "difference|derivative|cumulative_sum|moving_average",
     "LIMIT": " LIMIT", "SLIMIT": "SLIMIT", "INTO": "INTO",
@@ -40,6 +41,14 @@ PROPERTIES: dict[str, Callable[[Query], object]] = {
     "start inside a window": lambda level: level.window and level.bounds[0] % (HOUR // 4),
     "end in the future": lambda level: level.time_range and level.time_range[1] > data.FUTURE,
     "counter with date_part": lambda level: level.schedule and level.calls_any(COUNTERS),
+    "tolerance": lambda level: any(call.tolerance for call in level.calls),
+    "step condition": lambda level: any(call.condition for call in level.calls),
+    "quotient in WHERE": lambda level: any(" / " in term.influxql for term in level.where),
+    "quotient in a subquery": lambda level: level.outer and uses(level, " / "),
+    "empty subquery windows": lambda level: (
+        level.outer and level.extended and level.window and level.fill == "null"
+    ),
+    "descending subquery": lambda level: level.outer and level.extended and level.descending,
     "maximum age": lambda level: level.carry_age or any(call.age for call in level.calls),
 }
 # About half of the queries use one of these.
@@ -50,6 +59,8 @@ ADVANCED_PATTERNS = {
 }
 ADVANCED_PROPERTIES: dict[str, Callable[[Query], object]] = {
     "expression argument": has_expression_argument,
+    "lag": lambda level: level.lags,
+    "SORDER BY a column": lambda level: level.ranking and any(k.is_of_rows for k, _ in level.ranking.order),
     "computed tag": lambda level: level.computed,
     "running total per period": lambda level: any(d.length and d.function != "shift" for d in level.derived),
     "transformed expression": lambda level: any(

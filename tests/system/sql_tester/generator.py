@@ -5,8 +5,9 @@ from dataclasses import replace
 from random import Random
 
 from . import data
+from .aggregates import FUNCTIONS
 from .calls import AGES, add_call, transform
-from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived
+from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived, add_lag
 from .expressions import combine, date_part, group_tag, square_root, tag
 from .influxql import uses, uses_extension
 from .model import (
@@ -258,7 +259,7 @@ class Generator:
         numbers = [f for f in fields if f.numeric and not f.huge and f.precision != Precision.APPROXIMATE]
         numbers += [number for number in numbers if number.kind == "integer"] * 2
         parts = self.some_parts(query, 2)
-        if self.chance(0.06 if query.outer else 0.15):
+        if self.chance(0.08 if query.outer else 0.2):
             query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
@@ -303,6 +304,15 @@ class Generator:
             return self.expressions.arithmetic(value, right)
         return value
 
+    def lag(self, query: Query, value: Expr) -> Expr:
+        """Returns an expression that uses the previous `value`."""
+        earlier = add_lag(query, value)
+        if self.chance(0.15):
+            earlier = add_lag(query, earlier)
+        if value.numeric and not value.huge and self.chance(0.4):
+            return self.expressions.arithmetic(value, earlier)
+        return earlier
+
     def choose_columns(self, query: Query) -> None:
         numbers = [field for field in source_fields(query) if field.numeric]
         if query.aggregated:
@@ -335,6 +345,9 @@ class Generator:
         fields, tags = source_fields(query), source_tags(query)
         for field in self.random.choices(fields, k=self.random.randint(1, 3)):
             self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
+        if not query.reads_ties and self.advanced(0.3):
+            value = self.derive(query, self.random.choice(fields), fields, tags)
+            self.add_column(query, self.lag(query, self.random.choice([value] * 6 + tags[:1] + [TIME])))
         if self.chance(0.3):
             self.add_column(query, self.some_parts(query)[0])
         if self.advanced(0.35):
@@ -376,7 +389,14 @@ class Generator:
         return argument
 
     def derivations(self, query: Query) -> Derivations:
-        return Derivations(self.expressions, query, lambda: self.argument(query))
+        def operands(argument: Expr) -> tuple[list[Expr], list[Expr]]:
+            fields = source_fields(query)
+            if query.join:
+                name = next(name for name in query.measurements if f"{name}." in argument.influxql)
+                fields = [qualify(field, name) for field in fields]
+            return fields, source_tags(query)
+
+        return Derivations(self.expressions, query, lambda: self.argument(query), operands)
 
     def call(self, query: Query) -> Expr:
         if not query.transformation and self.advanced(0.4):
@@ -392,6 +412,10 @@ class Generator:
         tags = [group_tag(query, name) for name in query.tags]
         for result in results:
             self.add_column(query, self.derive(query, result, results, []))
+        lags = query.window and not query.parts
+        if lags and self.advanced(0.2):
+            value = self.derive(query, self.random.choice(results), results, [])
+            self.add_column(query, self.lag(query, value))
         if not query.join and self.chance(0.15):
             if query.parts:
                 self.add_column(query, replace(date_part(query.parts[0], query.zone), sql="p0"))
@@ -401,6 +425,8 @@ class Generator:
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags
             hidden = not query.transformation and self.chance(0.35)
             first = self.call(query) if hidden else self.random.choice(operands + results)
+            if lags and not first.influxql.startswith('"') and self.advanced(0.25):
+                first = self.lag(query, first)
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
                 query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])
@@ -427,14 +453,33 @@ class Generator:
             query.descending = True
             query.needs_extension |= query.outer is not None
 
+    def column_key(self, query: Query, name: str) -> Expr:
+        """Returns a key of SORDER BY that aggregates an output column."""
+        column = query.columns[name]
+        has_ties = query.parts or (query.reads_ties and not query.aggregated)
+        names = ["count"] + ([] if has_ties else ["first", "last"])
+        if column.numeric:
+            names += ["min", "max"] * 2
+            if column.precision == Precision.EXACT and not column.huge:
+                names += ["sum", "mean", "median", "spread"]
+        function = self.random.choice(names)
+        precision = Precision.EXACT if function == "count" else column.precision
+        sql = FUNCTIONS[function].format(v=f"({column.sql})")
+        return Expr(f'{function}("{name}")', sql, precision=precision, is_of_rows=True)
+
     def choose_ranking(self, query: Query) -> None:
         ranking = Query(query.zone, query.measurements, query.tags, True, query.outer, query.subquery)
         ranking.join, ranking.computed, ranking.time_range = query.join, query.computed, query.time_range
         ranking.where, ranking.schedule = query.where, query.schedule
         derivations = self.derivations(ranking)
+        # A name of the source takes precedence.
+        stored = query.subquery.columns if query.subquery else {}
+        columns = [name for name in query.columns if name not in stored]
         for _ in range(self.random.choice([1, 1, 2])):
             if query.tags and self.chance(0.15):
                 key = group_tag(query, self.random.choice(query.tags))
+            elif columns and self.chance(0.35):
+                key = self.column_key(query, self.random.choice(columns))
             else:
                 key = derivations.result(ranking=True) if self.chance(0.2) else derivations.call()
                 if self.chance(0.15):

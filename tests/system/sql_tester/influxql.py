@@ -6,7 +6,7 @@ from dataclasses import replace
 from .model import Query
 
 EXTENSION = r"date_part|date_trunc|\d(mo|y)\b|HAVING|SORDER|CASE|increase|rate|time_weighted|carry"
-EXTENSION += r"|CAST|coalesce| IS |now\("
+EXTENSION += r"|lag\(|CAST|coalesce| IS |now\("
 
 
 def uses(query: Query, pattern: str) -> bool:

@@ -12,7 +12,10 @@ Row = tuple[Any, ...]
 # Includes the start and excludes the end.
 Range = tuple[int, int]
 ALL_TIME = (0, 2**62)
-COUNTERS = ["increase", "rate", "time_weighted_mean"]
+STEP_FUNCTIONS = ["increase", "rate"]
+COUNTERS = [*STEP_FUNCTIONS, "time_weighted_mean", "time_weighted_sum"]
+# The generator uses `integral` only with a schedule. Without one, InfluxDB is the oracle.
+SCHEDULED = [*COUNTERS, "integral"]
 # The constant fills.
 NUMBERS = ["0", "-7"]
 
@@ -36,6 +39,8 @@ class Expr:
     huge: bool = False
     is_tag: bool = False
     is_time: bool = False
+    # Whether this is a key of SORDER BY that aggregates the result rows.
+    is_of_rows: bool = False
 
     @property
     def numeric(self) -> bool:
@@ -47,10 +52,14 @@ class Call:
     # Empty for the raw values below a transformation.
     function: str
     argument: Expr
-    # The percentile, or the unit of a rate in seconds.
+    # The percentile, or the unit of a rate or an integral in seconds.
     parameter: int = 1
     # The maximum age of a held value, or 0.
     age: int = 0
+    # The largest fall of a counter that is not a reset.
+    tolerance: float = 0
+    # Selects steps. In its SQL, `held_x` is the latest value of the field `x` before the row.
+    condition: Expr | None = None
 
 
 @dataclass(frozen=True)
@@ -111,6 +120,8 @@ class Query:
     calls: list[Call] = field(default_factory=list)
     # In SQL, these results are the columns `dN`.
     derived: list[Derived] = field(default_factory=list)
+    # The arguments of `lag`. In SQL, the results are the columns `lN`.
+    lags: list[Expr] = field(default_factory=list)
     # Applies to the only call.
     transformation: str = ""
     columns: dict[str, Expr] = field(default_factory=dict)

@@ -56,9 +56,13 @@ class Results:
 
     def sql(self, query: Query, expressions: list[Expr]) -> str:
         calls = references(query, expressions, "a")
+        # An integral is not filled, so its rows are joined to those of the other calls.
+        integrals = [n for n in calls if query.calls[n].function == "integral"]
+        others = [n for n in calls if n not in integrals]
         derived = {n: query.derived[n] for n in references(query, expressions, "d")}
         joined = {n: function for n, function in derived.items() if function.function != "total"}
-        parts = [self.aggregation(query, calls).sql()] if calls else []
+        parts = [self.aggregation(query, others).sql()] if others else []
+        parts += [self.aggregation(query, integrals).groups()] if integrals else []
         parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
         sql = parts[0]
         if len(parts) > 1 or (joined and query.window):

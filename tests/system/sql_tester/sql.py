@@ -7,10 +7,28 @@ from .aggregates import conjunction, selected
 from .data import COLUMNS
 from .expressions import group_tag
 from .inheritance import over_range
-from .model import Query
+from .model import Expr, Query
 from .oracle import Oracle
 from .results import Results
 from .scalars import cast
+
+EARLIER_ROWS = "ORDER BY t ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING"
+
+
+def latest(value: str, series: str) -> str:
+    """Returns the latest value that is not null in the earlier rows of a series."""
+    return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {series} {EARLIER_ROWS})"
+
+
+def with_chosen_steps(query: Query, rows: str, series: str) -> tuple[str, list[str]]:
+    """Adds a column `chosenN` for each call with a condition. Returns the rows and these names."""
+    conditions = {f"chosen{n}": call.condition for n, call in enumerate(query.calls) if call.condition}
+    if not conditions:
+        return rows, []
+    fields = sorted({name for condition in conditions.values() for name in condition.fields})
+    held = "".join(f", {latest(name, series)} held_{name}" for name in fields)
+    chosen = ", ".join(f"{condition.sql} AS {name}" for name, condition in conditions.items())
+    return f"(SELECT *, {chosen} FROM (SELECT *{held} FROM {rows}))", list(conditions)
 
 
 def source(oracle: Oracle, query: Query, now: int) -> str:
@@ -19,33 +37,48 @@ def source(oracle: Oracle, query: Query, now: int) -> str:
     terms = conjunction(query.where).replace("format_float(never)", "''")
     tags = "".join(f", coalesce({cast(key, 'string').sql}, '') AS {n}" for n, key in query.computed.items())
     if query.subquery:
-        return f"SELECT *{tags} FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
+        rows, _ = with_chosen_steps(query, f"({translate(oracle, query.subquery, now)})", "stored_tags")
+        return f"SELECT *{tags} FROM {rows} WHERE {terms}"
     name = repr("_".join(query.measurements)) if query.join else "m"
     measurements = ", ".join(map(repr, query.measurements))
     # DuckDB spends most of its time planning, and that time grows with the number of columns.
     expressions = [*query.columns.values(), *(call.argument for call in query.calls), *dict(query.order)]
+    expressions += query.lags
     used = {"t", "stored_tags", *query.tags, *re.findall(r"\w+", " ".join(e.sql for e in expressions))}
-    columns = ", ".join(column for column in COLUMNS if column in used and column not in query.computed)
-    return f"SELECT {columns}{tags}, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+    rows, chosen = with_chosen_steps(query, "points", "m, stored_tags")
+    columns = ", ".join([c for c in COLUMNS if c in used and c not in query.computed] + chosen)
+    return f"SELECT {columns}{tags}, {name} AS series FROM {rows} WHERE m IN ({measurements}) AND {terms}"
 
 
 def results(oracle: Oracle, now: int) -> Results:
     return Results(oracle, lambda query: source(oracle, query, now), now)
 
 
+def reads_points(query: Query, key: Expr) -> bool:
+    """Returns whether a key of SORDER BY is neither a tag nor a function of an output column."""
+    return key.influxql not in query.tags and not key.is_of_rows
+
+
 def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
     """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
     ranking = replace(ranking, zone=query.zone, descending=query.descending, extended=True)
     ranking = over_range(oracle, ranking, query.result_range)
-    keys = {n: key for n, (key, _) in enumerate(ranking.order) if key.influxql not in query.tags}
+    keys = {n: key for n, (key, _) in enumerate(ranking.order) if reads_points(query, key)}
     values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
     return f"SELECT {query.keys}, {values} FROM ({results(oracle, now).sql(ranking, list(keys.values()))})"
 
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
+    sql = filled_rows(oracle, query, now)
+    for number, value in enumerate(query.lags):
+        sql = f"SELECT *, {latest(value.sql, query.keys)} l{number} FROM ({sql})"
+    return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+
+
+def filled_rows(oracle: Oracle, query: Query, now: int) -> str:
     if query.calls:
-        sql = results(oracle, now).sql(query, [*query.columns.values(), *filter(None, [query.having])])
-        return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+        expressions = [*query.columns.values(), *query.lags, *filter(None, [query.having])]
+        return results(oracle, now).sql(query, expressions)
     sql = f"{source(oracle, query, now)} AND {selected(query)}"
     if query.subquery:
         # Every row of a subquery is returned, even if the selected columns are null.
@@ -76,6 +109,10 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     if keys:
         values = ", ".join(f"{key.sql} AS key{n}" for n, (key, _) in enumerate(query.order))
         sql = f"SELECT *, {values} FROM ({sql})"
+    for n, (key, _) in enumerate(query.ranking.order if query.ranking else []):
+        if key.is_of_rows:
+            values = f"SELECT {query.keys}, {key.sql} AS rank{n} FROM ranked GROUP BY ALL"
+            sql = f"WITH ranked AS MATERIALIZED ({sql}) FROM ranked JOIN ({values}) USING ({query.keys})"
     sql = keep(sql, f"row_number() {in_series}", query.row_limit)
     if ranking := query.ranking:
         ranked = [
@@ -83,7 +120,7 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
             for n, (key, direction) in enumerate(ranking.order)
         ]
         series_order = ", ".join(ranked + by_tags)
-        if any(key.influxql not in query.tags for key, _ in ranking.order):
+        if any(reads_points(query, key) for key, _ in ranking.order):
             sql = f"FROM ({sql}) LEFT JOIN ({ranks(oracle, query, ranking, now)}) USING ({query.keys})"
     elif keys:
         firsts = ", ".join(f"first_value(key{n}) {in_series} first_key{n}" for n in range(len(keys)))
