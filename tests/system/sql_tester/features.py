@@ -41,6 +41,7 @@ PROPERTIES: dict[str, Callable[[Query], object]] = {
     "start inside a window": lambda level: level.window and level.bounds[0] % (HOUR // 4),
     "end in the future": lambda level: level.time_range and level.time_range[1] > data.FUTURE,
     "counter with date_part": lambda level: level.schedule and level.calls_any(COUNTERS),
+    "join with a lacking tag": lambda level: level.repeats_hostless,
     "tolerance": lambda level: any(call.tolerance for call in level.calls),
     "step condition": lambda level: any(call.condition for call in level.calls),
     "quotient in WHERE": lambda level: any(" / " in term.influxql for term in level.where),

@@ -199,6 +199,8 @@ class Generator:
             query.join = query.aggregated and self.chance(0.7)
             if query.join or not query.outer:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
+            if query.join and self.chance(0.4):
+                query.measurements[self.random.randrange(2)] = data.HOSTLESS
 
     def choose_computed_tags(self, query: Query) -> None:
         if not query.aggregated and any(inner.aggregated for inner in query.levels):

@@ -100,6 +100,8 @@ class Query:
     extended: bool = False
     groups_by_wildcard: bool = False
     join: bool = False
+    # Set by `sql.translate`: whether the results of `data.HOSTLESS` apply to every host.
+    repeats_hostless: bool = False
     into: str = ""
     time_range: Range | None = None
     # An expression for the start of the time range, if it is not written as a number.

@@ -10,18 +10,36 @@ from dataclasses import dataclass, replace
 
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
+from .data import HOSTLESS
 from .inheritance import over_range, widened
 from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
 
 
-def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
+def references(query: Query, expressions: list[Expr], prefix: str, repeating: bool = False) -> list[int]:
     """Returns the numbers of the columns `aN` or `dN` that expressions use, directly or in a total."""
     text = " ".join(expression.sql for expression in expressions)
     for number, derived in reversed(list(enumerate(query.derived))):
         if derived.function == "total" and re.search(rf"\bd{number}\b", text):
-            text += " " + derived.value.sql
+            text += "" if repeating and is_repeated(query, derived.value) else " " + derived.value.sql
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
+
+
+def measurements(query: Query, expression: Expr) -> set[str]:
+    """Returns the measurements of a join that an expression of aggregates reads."""
+    names = set()
+    for prefix, number in re.findall(r"\b([adl])(\d+)\b", expression.sql):
+        if prefix == "a":
+            names |= {m for m in query.measurements if f"{m}." in query.calls[int(number)].argument.influxql}
+        else:
+            value = query.lags[int(number)] if prefix == "l" else query.derived[int(number)].value
+            names |= measurements(query, value)
+    return names
+
+
+def is_repeated(query: Query, expression: Expr) -> bool:
+    """Returns whether an expression has one result for all hosts, because its measurement has none."""
+    return query.repeats_hostless and measurements(query, expression) == {HOSTLESS}
 
 
 def is_point_time(query: Query, column: str) -> bool:
@@ -43,6 +61,14 @@ def filled(query: Query, column: str) -> str:
     return f"coalesce({value}, {query.fill})" if is_constant else value
 
 
+def is_total(query: Query, column: str) -> bool:
+    return column.startswith("d") and query.derived[int(column[1:])].function == "total"
+
+
+def with_total(rows: str, value: str, name: str) -> str:
+    return f"SELECT *, sum(({value})::DOUBLE) OVER (PARTITION BY series, t) {name} FROM ({rows})"
+
+
 @dataclass
 class Results:
     oracle: Oracle
@@ -55,6 +81,37 @@ class Results:
         return Aggregation(self.oracle, query, calls, self.source(query), self.now)
 
     def sql(self, query: Query, expressions: list[Expr]) -> str:
+        names = {name for expression in expressions for name in measurements(query, expression)}
+        repeats = query.repeats_hostless and HOSTLESS in names and len(names) > 1
+        return self.repeating(query, expressions) if repeats else self.joined(query, expressions)
+
+    def repeating(self, query: Query, expressions: list[Expr]) -> str:
+        """Like `joined`, but copies the results of the measurement without hosts to each host's series."""
+        columns = [f"{prefix}{n}" for prefix in "ad" for n in references(query, expressions, prefix, True)]
+        totals = {c: query.derived[int(c[1:])].value for c in columns if is_total(query, c)}
+        inputs = [Expr("", column) for column in columns if column not in totals]
+        repeated = [value for value in inputs if is_repeated(query, value)]
+        own = self.joined(query, [value for value in inputs if value not in repeated])
+        parts = ["FROM own"]
+        if repeated:
+            shared = ", ".join(["series", *(name for name in query.tags if name != "host")])
+            parts.append(f"""
+                FROM (SELECT * EXCLUDE (host) FROM ({self.joined(query, repeated)}))
+                JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
+        # Inside its own total, the measurement keeps its series.
+        apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
+        parts += [self.values(query, value, f"of_{column}") for column, value in apart.items()]
+        values = [f"{filled(query, value.sql)} {value.sql}" for value in inputs]
+        values += [f"{filled(query, f'of_{column}')} of_{column}" for column in apart]
+        rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
+        sql = f"""
+            WITH own AS MATERIALIZED ({own})
+            SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"""
+        for column, value in totals.items():
+            sql = with_total(sql, f"of_{column}" if column in apart else value.sql, column)
+        return sql
+
+    def joined(self, query: Query, expressions: list[Expr]) -> str:
         calls = references(query, expressions, "a")
         # An integral is not filled, so its rows are joined to those of the other calls.
         integrals = [n for n in calls if query.calls[n].function == "integral"]
@@ -71,8 +128,7 @@ class Results:
             rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
             sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
         for n in sorted(derived.keys() - joined.keys()):
-            total = f"sum(({derived[n].value.sql})::DOUBLE) OVER (PARTITION BY series, t)"
-            sql = f"SELECT *, {total} d{n} FROM ({sql})"
+            sql = with_total(sql, derived[n].value.sql, f"d{n}")
         return sql
 
     def values(self, query: Query, value: Expr, name: str = "v") -> str:

@@ -4,12 +4,12 @@ import re
 from dataclasses import replace
 
 from .aggregates import conjunction, selected
-from .data import COLUMNS
+from .data import COLUMNS, HOSTLESS
 from .expressions import group_tag
 from .inheritance import over_range
 from .model import Expr, Query
 from .oracle import Oracle
-from .results import Results
+from .results import Results, is_repeated, measurements
 from .scalars import cast
 
 EARLIER_ROWS = "ORDER BY t ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING"
@@ -40,14 +40,14 @@ def source(oracle: Oracle, query: Query, now: int) -> str:
         rows, _ = with_chosen_steps(query, f"({translate(oracle, query.subquery, now)})", "stored_tags")
         return f"SELECT *{tags} FROM {rows} WHERE {terms}"
     name = repr("_".join(query.measurements)) if query.join else "m"
-    measurements = ", ".join(map(repr, query.measurements))
+    names = ", ".join(map(repr, query.measurements))
     # DuckDB spends most of its time planning, and that time grows with the number of columns.
     expressions = [*query.columns.values(), *(call.argument for call in query.calls), *dict(query.order)]
     expressions += query.lags
     used = {"t", "stored_tags", *query.tags, *re.findall(r"\w+", " ".join(e.sql for e in expressions))}
     rows, chosen = with_chosen_steps(query, "points", "m, stored_tags")
     columns = ", ".join([c for c in COLUMNS if c in used and c not in query.computed] + chosen)
-    return f"SELECT {columns}{tags}, {name} AS series FROM {rows} WHERE m IN ({measurements}) AND {terms}"
+    return f"SELECT {columns}{tags}, {name} AS series FROM {rows} WHERE m IN ({names}) AND {terms}"
 
 
 def results(oracle: Oracle, now: int) -> Results:
@@ -59,13 +59,16 @@ def reads_points(query: Query, key: Expr) -> bool:
     return key.influxql not in query.tags and not key.is_of_rows
 
 
-def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
-    """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
+def with_rank(oracle: Oracle, query: Query, ranking: Query, number: int, rows: str, now: int) -> str:
+    """Adds a key of SORDER BY that reads points, as the column `rankN`."""
     ranking = replace(ranking, zone=query.zone, descending=query.descending, extended=True)
+    ranking.repeats_hostless = query.repeats_hostless
     ranking = over_range(oracle, ranking, query.result_range)
-    keys = {n: key for n, (key, _) in enumerate(ranking.order) if reads_points(query, key)}
-    values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
-    return f"SELECT {query.keys}, {values} FROM ({results(oracle, now).sql(ranking, list(keys.values()))})"
+    key, _ = ranking.order[number]
+    tags = [name for name in query.tags if name != "host" or not is_repeated(ranking, key)]
+    keys = ", ".join(["series", *tags])
+    ranks = f"SELECT {keys}, {key.sql} AS rank{number} FROM ({results(oracle, now).sql(ranking, [key])})"
+    return f"FROM ({rows}) LEFT JOIN ({ranks}) USING ({keys})"
 
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
@@ -95,6 +98,9 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
 
 
 def translate(oracle: Oracle, query: Query, now: int) -> str:
+    if HOSTLESS in query.measurements and "host" in query.tags:
+        outputs = [*query.columns.values(), *filter(None, [query.having])]
+        query.repeats_hostless = any(len(measurements(query, value)) > 1 for value in outputs)
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
@@ -120,8 +126,9 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
             for n, (key, direction) in enumerate(ranking.order)
         ]
         series_order = ", ".join(ranked + by_tags)
-        if any(reads_points(query, key) for key, _ in ranking.order):
-            sql = f"FROM ({sql}) LEFT JOIN ({ranks(oracle, query, ranking, now)}) USING ({query.keys})"
+        for n, (key, _) in enumerate(ranking.order):
+            if reads_points(query, key):
+                sql = with_rank(oracle, query, ranking, n, sql, now)
     elif keys:
         firsts = ", ".join(f"first_value(key{n}) {in_series} first_key{n}" for n in range(len(keys)))
         sql = f"SELECT *, {firsts} FROM ({sql})"
