@@ -5,7 +5,18 @@ from dataclasses import replace
 from random import Random
 
 from .expressions import Expressions, date_part
-from .model import COUNTERS, DAY, HOUR, SCHEDULED, STEP_FUNCTIONS, Call, Expr, Kind, Precision, Query
+from .model import (
+    COUNTERS,
+    DAY,
+    HOUR,
+    SCHEDULED,
+    STEP_FUNCTIONS,
+    Call,
+    Expr,
+    Kind,
+    Precision,
+    Query,
+)
 from .oracle import resolution
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]

@@ -5,7 +5,16 @@ from dataclasses import dataclass, replace
 
 from .calls import add_call, functions, step_condition, transform
 from .expressions import nullable
-from .model import COUNTERS, DAY, STEP_FUNCTIONS, Derived, Expr, Precision, Query, Window
+from .model import (
+    COUNTERS,
+    DAY,
+    STEP_FUNCTIONS,
+    Derived,
+    Expr,
+    Precision,
+    Query,
+    Window,
+)
 from .scalars import Scalars
 
 MONTH, YEAR = Window("1mo", 1), Window("1y", 12)
