@@ -44,7 +44,7 @@ def counter_functions(query: Query) -> list[str]:
     if query.schedule and (end - start) // resolution(query.schedule) > SLOTS_MAX:
         return STEP_FUNCTIONS
     # An integral merges the series of a group.
-    integrals = ["integral"] * 2 if query.schedule and not query.reads_ties else []
+    integrals = ["integral"] * 4 if query.schedule and not query.reads_ties else []
     return COUNTERS + STEP_FUNCTIONS + integrals
 
 
@@ -114,7 +114,7 @@ def add_call(random: Random, query: Query, function: str, argument: Expr, steps:
         suffix += f", {age}ns"
     if function in STEP_FUNCTIONS and random.random() < 0.4:
         tolerance = random.choice(TOLERANCES)
-        suffix += f", {tolerance}"
+        suffix += f", {tolerance}" if suffix or function == "increase" else f", 1s, {tolerance}"
     if steps:
         suffix += f", {steps.influxql}"
     call = Call(function, argument, parameter, age, tolerance, steps)

@@ -199,8 +199,9 @@ class Generator:
             query.join = query.aggregated and self.chance(0.7)
             if query.join or not query.outer:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
-            if query.join and self.chance(0.4):
+            if query.join and self.chance(0.5):
                 query.measurements[self.random.randrange(2)] = data.HOSTLESS
+                query.tags = sorted({*query.tags, "host"}) if self.chance(0.7) else query.tags
 
     def choose_computed_tags(self, query: Query) -> None:
         if not query.aggregated and any(inner.aggregated for inner in query.levels):
@@ -262,7 +263,11 @@ class Generator:
         numbers += [number for number in numbers if number.kind == "integer"] * 2
         parts = self.some_parts(query, 2)
         if self.chance(0.08 if query.outer else 0.2):
-            query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
+            term = self.expressions.condition(self.random.choice(parts), parts)
+            if self.chance(0.1):
+                hours = date_part("hour", query.zone)
+                term = self.expressions.quotient_comparison(hours, Expr("6", "6", "integer"))
+            query.schedule.append(term)
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
                 name = self.random.choice(query.measurements)
@@ -285,14 +290,14 @@ class Generator:
 
     def add_column(self, query: Query, column: Expr) -> None:
         name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
-        if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
-            name = "case"
         is_precise = column.numeric and not column.huge and column.precision != Precision.APPROXIMATE
         if is_precise and "date_part" not in column.influxql and self.chance(0.04):
             column = square_root(column)
         # InfluxDB passes on NaN, and truncates a quotient of integers.
         if (query.outer or query.into) and re.search(r"sqrt|stddev| / ", column.influxql):
             query.needs_extension = True
+        if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
+            name = "case"
         query.columns[name] = column
 
     def derive(self, query: Query, value: Expr, values: list[Expr], others: list[Expr]) -> Expr:
@@ -427,7 +432,7 @@ class Generator:
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags
             hidden = not query.transformation and self.chance(0.35)
             first = self.call(query) if hidden else self.random.choice(operands + results)
-            if lags and not first.influxql.startswith('"') and self.advanced(0.25):
+            if lags and first not in operands and self.advanced(0.25):
                 first = self.lag(query, first)
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
@@ -477,10 +482,12 @@ class Generator:
         # A name of the source takes precedence.
         stored = query.subquery.columns if query.subquery else {}
         columns = [name for name in query.columns if name not in stored]
+        # The keys cannot read both columns and points.
+        reads_columns = columns and self.chance(0.35)
         for _ in range(self.random.choice([1, 1, 2])):
             if query.tags and self.chance(0.15):
                 key = group_tag(query, self.random.choice(query.tags))
-            elif columns and self.chance(0.35):
+            elif reads_columns:
                 key = self.column_key(query, self.random.choice(columns))
             else:
                 key = derivations.result(ranking=True) if self.chance(0.2) else derivations.call()

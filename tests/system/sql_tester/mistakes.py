@@ -53,6 +53,8 @@ def function_mistakes(query: Query) -> Iterator[Mistake]:
         yield "SELECT", "increase(c)", "subquery"
     if query.fill == "carry":
         yield "SELECT", "time_of(last(f))", "not supported with fill(carry)"
+    yield "SELECT", "rate(c, 5)", "must be a duration"
+    yield "SELECT", "increase(c, -1)", "tolerance"
     yield "SELECT", "max(lag(f))", "lag"
     yield "WHERE", "lag(f) > 0", "lag"
     if query.derived:

@@ -152,6 +152,11 @@ class Query:
         return ", ".join(["series", *self.tags])
 
     @property
+    def group(self) -> str:
+        """The SQL columns that identify a row of aggregates."""
+        return ", ".join([self.keys, "t", *(f"p{n}" for n in range(len(self.parts)))])
+
+    @property
     def bounds(self) -> Range:
         """The time range, which the generator keeps within those of the outer queries."""
         return self.time_range or (self.outer.bounds if self.outer else ALL_TIME)

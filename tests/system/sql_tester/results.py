@@ -61,6 +61,12 @@ def filled(query: Query, column: str) -> str:
     return f"coalesce({value}, {query.fill})" if is_constant else value
 
 
+def merged(query: Query, parts: list[str], values: list[str]) -> str:
+    """Combines the rows that several parts have for the same group. `values` are aggregates of these."""
+    rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
+    return f"SELECT {query.group}, {', '.join(values)} FROM ({rows}) GROUP BY {query.group}"
+
+
 def is_total(query: Query, column: str) -> bool:
     return column.startswith("d") and query.derived[int(column[1:])].function == "total"
 
@@ -100,13 +106,12 @@ class Results:
                 JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
         # Inside its own total, the measurement keeps its series.
         apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
-        parts += [self.values(query, value, f"of_{column}") for column, value in apart.items()]
+        for column, value in apart.items():
+            rows = self.joined(query, [value])
+            parts.append(f"SELECT {query.group}, {value.sql} AS of_{column} FROM ({rows})")
         values = [f"{filled(query, value.sql)} {value.sql}" for value in inputs]
         values += [f"{filled(query, f'of_{column}')} of_{column}" for column in apart]
-        rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
-        sql = f"""
-            WITH own AS MATERIALIZED ({own})
-            SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"""
+        sql = f"WITH own AS MATERIALIZED ({own}) {merged(query, parts, values)}"
         for column, value in totals.items():
             sql = with_total(sql, f"of_{column}" if column in apart else value.sql, column)
         return sql
@@ -125,8 +130,7 @@ class Results:
         if len(parts) > 1 or (joined and query.window):
             columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
             values = [f"{filled(query, column)} {column}" for column in columns]
-            rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
-            sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
+            sql = merged(query, parts, values)
         for n in sorted(derived.keys() - joined.keys()):
             sql = with_total(sql, derived[n].value.sql, f"d{n}")
         return sql
