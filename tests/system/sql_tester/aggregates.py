@@ -122,7 +122,7 @@ class Aggregation:
     def classic(self, calls: dict[int, Call]) -> str:
         query = self.query
         time = "lo"
-        if len(self.calls) == 1 and not (query.window or query.parts or query.derived):
+        if len(query.calls) == 1 and not (query.window or query.parts or query.derived):
             [(n, call)] = calls.items()
             time = SELECTOR_TIMES.get(call.function, "lo").format(v=f"arg{n}", p=call.parameter)
         values = []
@@ -245,9 +245,12 @@ class Aggregation:
             case "carry":
                 return value if call.function in COUNTERS else f"coalesce({value}, carried{number})"
             case "linear":
-                position = f"CASE WHEN {value} IS NOT NULL THEN n END"
+                # As in InfluxDB, the position of a fixed window is its start divided by its length.
+                length = self.query.window.duration if self.query.window else 0
+                x = f"(t // {length})" if length else "n"
+                position = f"CASE WHEN {value} IS NOT NULL THEN {x} END"
                 x0, x1 = nearest(position, "ASC"), nearest(position, "DESC")
                 y0, y1 = nearest(value, "ASC"), nearest(value, "DESC")
-                return f"coalesce({value}, {y0} + ({y1} - {y0}) * (n - {x0}) / ({x1} - {x0}))"
+                return f"coalesce({value}, {y0} + ({y1} - {y0}) * ({x} - {x0}) / ({x1} - {x0}))"
             case constant:
                 return f"coalesce({value}, {constant})"

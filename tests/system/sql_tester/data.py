@@ -36,6 +36,10 @@ TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
 # Hosts that replace each other.
 PODS = [f"pod{number}" for number in range(8)]
 FIRST_POD_TAGS = {"rack": "ok", "state": "busy"}
+# Shard groups are 40 weeks long, and counted from the year 1.
+SHARD_DURATION, YEAR_ONE = 280 * DAY, -719_162 * DAY
+FIRST_POD_END = START + (END - START) // len(PODS)
+FIRST_POD_SHARDS_END = FIRST_POD_END + (YEAR_ONE - FIRST_POD_END) % SHARD_DURATION
 # `c`, `d` and `huge` are counters.
 FIELDS: dict[str, Kind] = {
     "f": "float", "i": "integer", "c": "integer", "d": "float", "k": "integer", "s": "string", "b": "boolean",

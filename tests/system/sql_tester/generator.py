@@ -258,7 +258,10 @@ class Generator:
 
     def choose_where(self, query: Query) -> None:
         fields = source_fields(query)
-        operands = [*fields, *source_tags(query) * 2]
+        tags = source_tags(query)
+        # A condition on a tag that one measurement lacks is an error, unless it names another.
+        shared = [t for t in tags if t.sql == "site"] if data.HOSTLESS in query.measurements else tags
+        operands = [*fields, *shared * 2]
         numbers = [f for f in fields if f.numeric and not f.huge and f.precision != Precision.APPROXIMATE]
         numbers += [number for number in numbers if number.kind == "integer"] * 2
         parts = self.some_parts(query, 2)
@@ -271,7 +274,8 @@ class Generator:
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
                 name = self.random.choice(query.measurements)
-                term = self.expressions.comparison(qualify(self.random.choice(fields), name))
+                own = fields + (shared if name == data.HOSTLESS else tags)
+                term = self.expressions.comparison(qualify(self.random.choice(own), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             elif numbers and self.chance(0.15):
                 left = self.random.choice(numbers)

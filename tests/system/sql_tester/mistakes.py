@@ -5,7 +5,7 @@ from random import Random
 from typing import Literal
 
 from . import data
-from .model import COUNTERS, Expr, Query
+from .model import ALL_TIME, COUNTERS, Expr, Query
 
 # Where to add which text, and a part of the error message.
 Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "HAVING", "ORDER BY"], str, str]
@@ -65,6 +65,8 @@ def add_mistake(random: Random, query: Query) -> None:
     """Changes one level of the query and sets `error`, unless no mistake applies to that level."""
     level = random.choice(query.levels)
     mistakes = list(name_mistakes(level))
+    if data.HOSTLESS in level.measurements and level.bounds == ALL_TIME:
+        mistakes.append(("WHERE", "host = 'a'", MISMATCH))
     if not level.join and not level.subquery:
         mistakes += type_mistakes(random, level)
         mistakes += function_mistakes(level)

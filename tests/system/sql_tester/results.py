@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
-from .data import HOSTLESS
+from .data import FIRST_POD_SHARDS_END, HOSTLESS
 from .inheritance import over_range, widened
 from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
@@ -25,16 +25,25 @@ def references(query: Query, expressions: list[Expr], prefix: str, repeating: bo
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
 
 
-def measurements(query: Query, expression: Expr) -> set[str]:
-    """Returns the measurements of a join that an expression of aggregates reads."""
+def measurements(query: Query, expression: Expr, in_totals: bool = True) -> set[str]:
+    """Returns the measurements that an expression reads. `in_totals` includes a total of only one."""
     names = set()
     for prefix, number in re.findall(r"\b([adl])(\d+)\b", expression.sql):
         if prefix == "a":
             names |= {m for m in query.measurements if f"{m}." in query.calls[int(number)].argument.influxql}
         else:
             value = query.lags[int(number)] if prefix == "l" else query.derived[int(number)].value
-            names |= measurements(query, value)
+            if in_totals or not is_total(query, prefix + number) or len(measurements(query, value)) > 1:
+                names |= measurements(query, value, in_totals)
     return names
+
+
+def lacking_tags(query: Query) -> list[str]:
+    """Returns the grouped tags that `HOSTLESS` lacks, or that are computed only from such tags."""
+    values = {name: query.computed[name].sql if name in query.computed else name for name in query.tags}
+    # A tag counts only if another measurement has it in the shards that the query reads.
+    tags = "host|rack|state_tag" if query.read_range[0] < FIRST_POD_SHARDS_END else "host"
+    return [n for n, sql in values.items() if re.search(rf"\b({tags})\b", sql) and "site" not in sql]
 
 
 def is_repeated(query: Query, expression: Expr) -> bool:
@@ -100,9 +109,10 @@ class Results:
         own = self.joined(query, [value for value in inputs if value not in repeated])
         parts = ["FROM own"]
         if repeated:
-            shared = ", ".join(["series", *(name for name in query.tags if name != "host")])
+            lacking = lacking_tags(query)
+            shared = ", ".join(["series", *(name for name in query.tags if name not in lacking)])
             parts.append(f"""
-                FROM (SELECT * EXCLUDE (host) FROM ({self.joined(query, repeated)}))
+                FROM (SELECT * EXCLUDE ({', '.join(lacking)}) FROM ({self.joined(query, repeated)}))
                 JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
         # Inside its own total, the measurement keeps its series.
         apart = {column: value for column, value in totals.items() if is_repeated(query, value)}

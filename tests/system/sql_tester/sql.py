@@ -9,7 +9,7 @@ from .expressions import group_tag
 from .inheritance import over_range
 from .model import Expr, Query
 from .oracle import Oracle
-from .results import Results, is_repeated, measurements
+from .results import Results, is_repeated, lacking_tags, measurements
 from .scalars import cast
 
 EARLIER_ROWS = "ORDER BY t ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING"
@@ -65,7 +65,7 @@ def with_rank(oracle: Oracle, query: Query, ranking: Query, number: int, rows: s
     ranking.repeats_hostless = query.repeats_hostless
     ranking = over_range(oracle, ranking, query.result_range)
     key, _ = ranking.order[number]
-    tags = [name for name in query.tags if name != "host" or not is_repeated(ranking, key)]
+    tags = [name for name in query.tags if name not in lacking_tags(query) or not is_repeated(ranking, key)]
     keys = ", ".join(["series", *tags])
     ranks = f"SELECT {keys}, {key.sql} AS rank{number} FROM ({results(oracle, now).sql(ranking, [key])})"
     return f"FROM ({rows}) LEFT JOIN ({ranks}) USING ({keys})"
@@ -98,9 +98,11 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
 
 
 def translate(oracle: Oracle, query: Query, now: int) -> str:
-    if HOSTLESS in query.measurements and "host" in query.tags:
-        outputs = [*query.columns.values(), *filter(None, [query.having])]
-        query.repeats_hostless = any(len(measurements(query, value)) > 1 for value in outputs)
+    if HOSTLESS in query.measurements and lacking_tags(query):
+        outputs = [(query, value) for value in [*query.columns.values(), *filter(None, [query.having])]]
+        if ranking := query.ranking:
+            outputs += [(ranking, key) for key, _ in ranking.order if reads_points(query, key)]
+        query.repeats_hostless = any(len(measurements(*output, in_totals=False)) > 1 for output in outputs)
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
