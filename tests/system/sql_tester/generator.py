@@ -120,8 +120,8 @@ def qualify(field: Expr, measurement: str) -> Expr:
 
 
 def as_argument(query: Query, value: Expr) -> Expr:
-    """Limits an expression to the points that have any of its fields. All rows of an aggregate count."""
-    if any(inner.aggregated for inner in query.levels[1:]):
+    """Limits an expression to the points that have any of its fields. All rows of computed results count."""
+    if any(inner.calls or inner.lags for inner in query.levels[1:]):
         return value
     present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
     return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")

@@ -70,10 +70,13 @@ def filled(query: Query, column: str) -> str:
     return f"coalesce({value}, {query.fill})" if is_constant else value
 
 
+def union(parts: list[str]) -> str:
+    return " UNION ALL BY NAME ".join(f"({part})" for part in parts)
+
+
 def merged(query: Query, parts: list[str], values: list[str]) -> str:
     """Combines the rows that several parts have for the same group. `values` are aggregates of these."""
-    rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
-    return f"SELECT {query.group}, {', '.join(values)} FROM ({rows}) GROUP BY {query.group}"
+    return f"SELECT {query.group}, {', '.join(values)} FROM ({union(parts)}) GROUP BY {query.group}"
 
 
 def is_total(query: Query, column: str) -> bool:
@@ -106,7 +109,12 @@ class Results:
         totals = {c: query.derived[int(c[1:])].value for c in columns if is_total(query, c)}
         inputs = [Expr("", column) for column in columns if column not in totals]
         repeated = [value for value in inputs if is_repeated(query, value)]
-        own = self.joined(query, [value for value in inputs if value not in repeated])
+        own = [self.joined(query, [value for value in inputs if value not in repeated])]
+        # Inside its own total, the measurement keeps its series.
+        apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
+        for column, value in apart.items():
+            rows = self.joined(query, [value])
+            own.append(f"SELECT {query.group}, {value.sql} AS of_{column} FROM ({rows})")
         parts = ["FROM own"]
         if repeated:
             lacking = lacking_tags(query)
@@ -114,14 +122,9 @@ class Results:
             parts.append(f"""
                 FROM (SELECT * EXCLUDE ({', '.join(lacking)}) FROM ({self.joined(query, repeated)}))
                 JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
-        # Inside its own total, the measurement keeps its series.
-        apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
-        for column, value in apart.items():
-            rows = self.joined(query, [value])
-            parts.append(f"SELECT {query.group}, {value.sql} AS of_{column} FROM ({rows})")
         values = [f"{filled(query, value.sql)} {value.sql}" for value in inputs]
         values += [f"{filled(query, f'of_{column}')} of_{column}" for column in apart]
-        sql = f"WITH own AS MATERIALIZED ({own}) {merged(query, parts, values)}"
+        sql = f"WITH own AS MATERIALIZED ({union(own)}) {merged(query, parts, values)}"
         for column, value in totals.items():
             sql = with_total(sql, f"of_{column}" if column in apart else value.sql, column)
         return sql
