@@ -78,24 +78,28 @@ class Oracle:
         self.run(f"SET disabled_optimizers = '{','.join(unused)}'")
         self.window_tables: dict[tuple[Window, str], str] = {}
         self.starts: dict[str, list[int]] = {}
+        self.labels: dict[str, dict[int, int]] = {}
 
     def run(self, sql: str) -> list[Row]:
         return list(self.connection.execute(sql).fetchall())
 
     def windows(self, window: Window, zone: str) -> str:
-        """Returns the name of a table with each window's number `n`, start `lo` and exclusive end `hi`."""
+        """Returns the name of a table with each window's number `n`, start `lo` and exclusive end `hi`.
+
+        `label` is the local time at which the window should start, even if the clock skips it.
+        """
         if (window, zone) not in self.window_tables:
             name = self.window_tables[window, zone] = f"windows{len(self.window_tables)}"
             starts = self.calendar_starts(window, zone) if window.months else self.fixed_starts(window, zone)
             self.run(f"""
-                CREATE TABLE {name} AS SELECT row_number() OVER w n, lo, lead(lo) OVER w hi
+                CREATE TABLE {name} AS SELECT row_number() OVER w n, lo, lead(lo) OVER w hi, label
                 FROM ({starts}) WINDOW w AS (ORDER BY lo)""")
         return self.window_tables[window, zone]
 
     def calendar_starts(self, window: Window, zone: str) -> str:
         clock = f"TIMESTAMP '1970-01-01' + to_months(n::INT * {window.months})"
         return f"""
-            SELECT instant(clock, '{zone}') lo FROM (
+            SELECT instant(clock, '{zone}') lo, epoch_ns(clock) AS label FROM (
                 SELECT {clock} + INTERVAL '{window.sql_offset}' AS clock
                 FROM range({42 * 12 // window.months - 2}, {110 * 12 // window.months + 4}) r(n))"""
 
@@ -113,8 +117,11 @@ class Oracle:
                     t + greatest(jump, 0) AS old_end, t + greatest(-jump, 0) AS new_start, new
                 FROM {self.clock_changes(zone)} WHERE t > {first * DAY} AND t < {last * DAY}
                 UNION ALL SELECT 0, 0, {first * DAY}, utc_offset({first * DAY}, '{zone}'))
-            SELECT unnest(range(new_start + modulo({phase} - new - new_start, {length}), stop, {length})) lo
-            FROM (SELECT *, lead(old_end, 1, {last * DAY}) OVER (ORDER BY new_start) stop FROM changes)"""
+            SELECT lo, lo + new AS label FROM (
+                SELECT new, new_start + modulo({phase} - new - new_start, {length}) AS start,
+                    unnest(range(start, stop, {length})) lo
+                FROM (SELECT *, lead(old_end, 1, {last * DAY}) OVER w stop
+                    FROM changes WINDOW w AS (ORDER BY new_start)))"""
 
     def clock_changes(self, zone: str) -> str:
         """Returns a table with the time `t` of each clock change, and the UTC offsets `old` and `new`."""
@@ -133,6 +140,13 @@ class Oracle:
         if table not in self.starts:
             self.starts[table] = [start for (start,) in self.run(f"SELECT lo FROM {table} ORDER BY n")]
         return self.starts[table]
+
+    def starts_by_label(self, window: Window, zone: str) -> dict[int, int]:
+        """Of two windows that start at the same local time, only the first is included."""
+        table = self.windows(window, zone)
+        if table not in self.labels:
+            self.labels[table] = dict(self.run(f"SELECT label, min(lo) FROM {table} GROUP BY label"))
+        return self.labels[table]
 
     def window_index(self, window: Window, zone: str, time: int) -> int:
         return bisect_right(self.window_starts(window, zone), time) - 1

@@ -190,7 +190,14 @@ class Results:
         if window.months:
             count = length.months // window.months
             return {starts[n]: starts[n - count] for n in range(max(first, count), last + 1)}
-        pairs = {time: counterpart(time, length, query.zone) for time in starts[first : last + 1]}
+        if length.hours % 24:
+            return {time: time - length.duration for time in starts[first : last + 1]}
+        # Whole days follow the local clock, which UTC stands in for.
+        by_label = self.oracle.starts_by_label(window, query.zone)
+        pairs = {
+            time: by_label.get(counterpart(label, length, "UTC") or 0)
+            for label, time in by_label.items() if starts[first] <= time <= starts[last]
+        }
         return {time: earlier for time, earlier in pairs.items() if earlier}
 
     def running_total(self, query: Query, value: Expr, period: Window) -> str:
