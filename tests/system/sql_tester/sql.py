@@ -138,8 +138,8 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
     if query.outer:
         # The tags that tell series apart for a counter function.
-        stored = f"concat_ws(',', {', '.join(identity)})" if query.calls or query.computed else "stored_tags"
-        columns.append(f"{stored} AS stored_tags")
+        stored = identity if query.calls else ["stored_tags", *query.computed]
+        columns.append(f"concat_ws(',', {', '.join(stored)}) AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:
         return written_points(query, sql)
