@@ -24,12 +24,22 @@ BUSY = [START + 271 * DAY, START + 488 * DAY]
 CLOCK_CHANGES = {
     1_679_792_400 * 10**9: "Europe/Berlin", 1_698_541_200 * 10**9: "Europe/Berlin",
     1_699_164_000 * 10**9: "America/New_York",
+    # These change by half an hour.
+    1_680_361_200 * 10**9: "Australia/Lord_Howe", 1_696_087_800 * 10**9: "Australia/Lord_Howe",
+    # These repeat the hour before midnight, and skip the one after it.
+    1_679_799_600 * 10**9: "America/Asuncion", 1_696_132_800 * 10**9: "America/Asuncion",
 }
 MEASUREMENTS = ["power", "flow", "net"]
+# Only joins read this measurement, which lacks the tag `host`. The others have both tags in every shard.
+HOSTLESS = "price"
 TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
 # Hosts that replace each other.
 PODS = [f"pod{number}" for number in range(8)]
 FIRST_POD_TAGS = {"rack": "ok", "state": "busy"}
+# Shard groups are 40 weeks long, and counted from the year 1.
+SHARD_DURATION, YEAR_ONE = 280 * DAY, -719_162 * DAY
+FIRST_POD_END = START + (END - START) // len(PODS)
+FIRST_POD_SHARDS_END = FIRST_POD_END + (YEAR_ONE - FIRST_POD_END) % SHARD_DURATION
 # `c`, `d` and `huge` are counters.
 FIELDS: dict[str, Kind] = {
     "f": "float", "i": "integer", "c": "integer", "d": "float", "k": "integer", "s": "string", "b": "boolean",
@@ -50,12 +60,12 @@ PAST_POINTS, FUTURE_POINTS = 350, 12
 
 def timestamp(random: Random, boundaries: list[int]) -> int:
     draw = random.random()
-    if draw < 0.12:
-        day = random.choice(list(CLOCK_CHANGES)) + random.randint(-1, 1) * DAY
+    if draw < 0.2:
+        day = random.choice(list(CLOCK_CHANGES)) + random.choice([-1, 0, 0, 1]) * DAY
         return day + random.randrange(-8, 8) * HOUR // 4
-    if draw < 0.42:
+    if draw < 0.47:
         return random.randrange(START, END)
-    if draw < 0.65:
+    if draw < 0.68:
         return random.choice(BUSY) + random.randrange(-7 * 48, 7 * 48) * HOUR // 2
     return random.choice(boundaries) + random.choice([0, 0, 0, -1, -1, 1, HOUR // 2, -HOUR // 2, HOUR])
 
@@ -77,13 +87,17 @@ def choose_fields(random: Random, time: int) -> list[str]:
 def generate(random: Random, boundaries: list[int]) -> tuple[str, str]:
     """Returns the same points as line protocol, and as SQL that creates the table `points`."""
     lines, rows = [], []
-    for name in MEASUREMENTS:
+    for name in [*MEASUREMENTS, HOSTLESS]:
         series = random.sample([(host, site) for host in TAGS["host"] for site in TAGS["site"]], 6)
         counters: Counter[tuple[str, str]] = Counter()
         times = sorted({timestamp(random, boundaries) for _ in range(PAST_POINTS)})
         times += sorted(random.sample(range(FUTURE, FUTURE_END, HOUR), FUTURE_POINTS))
         for time, quarters in zip(times, random.sample(range(-100, 400), len(times)), strict=True):
             key = (PODS[0], "east") if time == times[0] else choose_series(random, series, time)
+            if name == HOSTLESS:
+                key = ("", key[1])
+            elif time in (times[-FUTURE_POINTS], times[-1]):
+                key = ("a", "east")
             counter = counters[key] = random.randrange(20) + (counters[key] if random.random() < 0.85 else 0)
             values = {
                 "f": quarters / 4, "i": random.randint(-3, 9), "c": counter, "d": counter / 4,

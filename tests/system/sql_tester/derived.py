@@ -3,8 +3,18 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from .calls import add_call, functions, transform
-from .model import COUNTERS, Derived, Expr, Precision, Query, Window
+from .calls import add_call, functions, step_condition, transform
+from .expressions import nullable
+from .model import (
+    COUNTERS,
+    DAY,
+    STEP_FUNCTIONS,
+    Derived,
+    Expr,
+    Precision,
+    Query,
+    Window,
+)
 from .scalars import Scalars
 
 MONTH, YEAR = Window("1mo", 1), Window("1y", 12)
@@ -15,13 +25,13 @@ SHORT_PERIODS = [ONE_DAY, WEEK, Window("1w, 4d", hours=168, sql_offset="4 days")
 
 def multiple(window: Window, count: int) -> Window:
     months, hours = window.months * count, window.hours * count
-    return Window(f"{months}mo" if months else f"{hours}h", months, hours)
+    return Window(f"{months}mo" if months else f"{round(hours * 60)}m", months, hours)
 
 
 def shift_lengths(window: Window | None) -> list[Window]:
     if not window:
         return [Window("5h", hours=5), ONE_DAY, WEEK, MONTH, MONTH, YEAR]
-    if 0 < window.hours <= 24:
+    if window.hours and DAY % window.duration == 0:
         return [multiple(window, 1), multiple(window, 3), ONE_DAY, ONE_DAY, WEEK, MONTH, Window("7mo", 7)]
     return [multiple(window, count) for count in (1, 1, 2, 4, 12) if window.months * count <= 24]
 
@@ -30,9 +40,10 @@ def periods(window: Window) -> list[Window]:
     """Returns periods that consist of whole windows."""
     if window == MONTH:
         return CALENDAR_PERIODS
-    if window.hours == 1:
+    divides_days = window.hours and DAY % window.duration == 0 and "," not in window.influxql
+    if divides_days and 6 % window.hours == 0:
         return [ONE_DAY, Window("1d, 6h", hours=24, sql_offset="6 hours")]
-    if 0 < window.hours <= 24:
+    if divides_days:
         return SHORT_PERIODS
     period = multiple(window, 2 if window.months >= 12 else 3)
     _, comma, offset = window.influxql.partition(",")
@@ -48,6 +59,11 @@ def add_derived(query: Query, function: str, value: Expr, length: Window | None 
     return replace(value, influxql=text, sql=f"d{len(query.derived) - 1}", precision=precision)
 
 
+def add_lag(query: Query, value: Expr) -> Expr:
+    query.lags.append(nullable(value))
+    return replace(value, influxql=f"lag({value.influxql})", sql=f"l{len(query.lags) - 1}", is_tag=False)
+
+
 @dataclass
 class Derivations:
     """Adds functions to an aggregate query. `argument` generates the argument of a call."""
@@ -55,12 +71,17 @@ class Derivations:
     scalars: Scalars
     query: Query
     argument: Callable[[], Expr]
+    # Returns the fields and the tags that can select the steps of an argument.
+    operands: Callable[[Expr], tuple[list[Expr], list[Expr]]]
 
     def call(self, preferred: list[str] | None = None) -> Expr:
         random, argument = self.scalars.random, self.argument()
         names = functions(self.query, argument)
         names = [name for name in names if name in (preferred or [])] or names
-        return add_call(random, self.query, random.choice(names), argument)
+        name, steps = random.choice(names), None
+        if name in STEP_FUNCTIONS and random.random() < 0.5:
+            steps = step_condition(self.scalars, self.query, *self.operands(argument))
+        return add_call(random, self.query, name, argument, steps)
 
     def formula(self, value: Expr) -> Expr:
         """Returns an expression that uses `value`, and possibly another call."""
@@ -95,7 +116,7 @@ class Derivations:
             return value
         if name == "total":
             total = replace(add_derived(query, name, value), kind="float")
-            return self.scalars.arithmetic(value, total, nested=False) if random.random() < 0.5 else total
+            return self.scalars.arithmetic(value, total) if random.random() < 0.5 else total
         if name == "cumulative_sum" and query.window:
             return add_derived(query, name, value, random.choice(periods(query.window)))
         name, result = transform(random, query, value)

@@ -5,10 +5,11 @@ from dataclasses import replace
 from random import Random
 
 from . import data
+from .aggregates import FUNCTIONS
 from .calls import AGES, add_call, transform
-from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived
-from .expressions import combine, date_part, group_tag, tag
-from .influxql import uses
+from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived, add_lag
+from .expressions import combine, date_part, group_tag, square_root, tag
+from .influxql import uses, uses_extension
 from .model import (
     ALL_TIME,
     COUNTERS,
@@ -35,12 +36,27 @@ CALENDAR_WINDOWS = [
     Window("1mo, 4d1h30m", 1, sql_offset="4 days 90 minutes"),
     Window("1mo, 1d1h45m", 1, sql_offset="1 day 105 minutes"),
 ]
-SHORT_WINDOWS = [Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168)]
-LONG_WINDOWS = [Window("1w", hours=168), Window("30d", hours=720)]
+SHORT_WINDOWS = [
+    Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168), Window("17h", hours=17),
+    # These start at times that some zone skips or repeats.
+    Window("1d, 150m", hours=24, sql_offset="150 minutes"),
+    Window("1d, 105m", hours=24, sql_offset="105 minutes"),
+    Window("1d, -30m", hours=24, sql_offset="-30 minutes"),
+    Window("12h, 2h", hours=12, sql_offset="2 hours"),
+]
+LONG_WINDOWS = [
+    Window("1w", hours=168), Window("30d", hours=720),
+    # Clocks change on Sundays.
+    Window("1w, 3d", hours=168, sql_offset="3 days"),
+    Window("1w, 3d2h15m", hours=168, sql_offset="3 days 135 minutes"),
+]
+# These are shorter than a clock change, as long, or a little longer.
+HOURLY_WINDOWS = [
+    *[Window("1h", hours=1)] * 3, Window("30m", hours=0.5), Window("45m", hours=0.75),
+    Window("90m", hours=1.5), Window("2h", hours=2), Window("3h", hours=3),
+    Window("1h, 15m", hours=1, sql_offset="15 minutes"), Window("2h, 30m", hours=2, sql_offset="30 minutes"),
+]
 SHORT_RANGE, HOURLY_RANGE = 20 * DAY, 2 * DAY
-HOURLY = Window("1h", hours=1)
-# Its clock changes skip midnight, where InfluxDB's fixed windows overlap.
-CALENDAR_ONLY_ZONE = "America/Asuncion"
 # The chance that a query reads a subquery, by its own depth.
 NESTING = [0.33, 0.25, 0]
 DIRECTIONS = ["", " ASC", " DESC", " DESC"]
@@ -84,17 +100,16 @@ def windows(query: Query) -> list[Window]:
     start, end = ranges[-1]
     if end > data.FUTURE:
         return [window for window in CALENDAR_WINDOWS if window.months >= 12 or start >= data.FUTURE]
-    changes = [time for time, zone in data.CLOCK_CHANGES.items() if zone == query.zone]
-    if end - start <= HOURLY_RANGE and any(abs(start - time) <= HOURLY_RANGE for time in changes):
-        return [HOURLY] * 8 + SHORT_WINDOWS
+    if end - start <= HOURLY_RANGE and any(abs(start - time) <= HOURLY_RANGE for time in data.CLOCK_CHANGES):
+        return HOURLY_WINDOWS * 2 + SHORT_WINDOWS
     if end - start <= SHORT_RANGE:
-        return CALENDAR_WINDOWS[:1] + ([] if query.zone == CALENDAR_ONLY_ZONE else SHORT_WINDOWS * 2)
-    return CALENDAR_WINDOWS + ([] if query.zone == CALENDAR_ONLY_ZONE else LONG_WINDOWS)
+        return CALENDAR_WINDOWS[:1] + SHORT_WINDOWS
+    return CALENDAR_WINDOWS + LONG_WINDOWS
 
 
 def may_be_refused(query: Query, having: Expr) -> bool:
     """Returns whether HAVING may ask for a count of 0 in a query that cannot have one."""
-    fills_counts = query.window and query.fill == "null" and not (query.outer or query.into or query.parts)
+    fills_counts = query.window and query.fill == "null" and not (query.into or query.parts)
     asks_for_zero = query.calls_any(["count"]) and re.search(r"( <?= 0| < 1| IN \(0)\b", having.influxql)
     return bool(asks_for_zero) and not fills_counts and query.fill not in NUMBERS
 
@@ -104,8 +119,10 @@ def qualify(field: Expr, measurement: str) -> Expr:
     return replace(field, influxql=f"{measurement}.{field.influxql}", sql=sql)
 
 
-def as_argument(value: Expr) -> Expr:
-    """Limits an expression to the points that have any of its fields."""
+def as_argument(query: Query, value: Expr) -> Expr:
+    """Limits an expression to the points that have any of its fields. All rows of computed results count."""
+    if any(inner.calls or inner.lags for inner in query.levels[1:]):
+        return value
     present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
     return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")
 
@@ -127,14 +144,20 @@ class Generator:
         names = [*PARTS, *["hour", "dow"] * 3]
         return [date_part(self.random.choice(names), query.zone) for _ in range(count)]
 
+    def statement(self, target: str) -> Query:
+        """Returns a random statement. If it has an INTO clause, it writes to the measurement `target`."""
+        while True:
+            query = self.query(target)
+            needs_extension = any(level.needs_extension for level in query.levels)
+            if not needs_extension or any(map(uses_extension, query.levels)):
+                return query
+
     def query(self, target: str = "", outer: Query | None = None) -> Query:
-        """Returns a random query. If it has an INTO clause, it writes to the measurement `target`."""
         tags = [name for name in data.TAGS if self.chance(0.65 if outer else 0.45)]
         measurements = [self.random.choice(data.MEASUREMENTS)]
         aggregated = self.chance(0.62 if outer else 0.8)
         query = Query(self.random.choice(ZONES), measurements, tags, aggregated, outer)
-        hourly = any(level.window == HOURLY for level in outer_queries(query))
-        if outer and (self.chance(0.7) or hourly or query.zone == CALENDAR_ONLY_ZONE):
+        if outer and self.chance(0.7):
             query.zone, query.omits_zone = outer.zone, self.chance(0.7)
         windowed = aggregated and self.chance(0.65)
         self.choose_time_range(query, required=windowed or (aggregated and outer is not None))
@@ -176,6 +199,9 @@ class Generator:
             query.join = query.aggregated and self.chance(0.7)
             if query.join or not query.outer:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
+            if query.join and self.chance(0.5):
+                query.measurements[self.random.randrange(2)] = data.HOSTLESS
+                query.tags = sorted({*query.tags, "host"}) if self.chance(0.7) else query.tags
 
     def choose_computed_tags(self, query: Query) -> None:
         if not query.aggregated and any(inner.aggregated for inner in query.levels):
@@ -222,7 +248,7 @@ class Generator:
             elif self.chance(0.25):
                 start = random.choice(data.BUSY) - random.randrange(8 * DAY)
                 end = start + random.randrange(SHORT_RANGE)
-            elif not query.outer and self.advanced(0.12):
+            elif not query.outer and self.chance(0.2):
                 change, query.zone = random.choice(list(data.CLOCK_CHANGES.items()))
                 start = change + random.randrange(-12, 4) * HOUR // 2 + random.choice([0, 0, DAY])
                 end = start + DAY + random.randrange(16) * HOUR // 2
@@ -232,15 +258,30 @@ class Generator:
 
     def choose_where(self, query: Query) -> None:
         fields = source_fields(query)
-        operands = [*fields, *source_tags(query) * 2]
+        tags = source_tags(query)
+        # A condition on a tag that one measurement lacks is an error, unless it names another.
+        shared = [t for t in tags if t.sql == "site"] if data.HOSTLESS in query.measurements else tags
+        operands = [*fields, *shared * 2]
+        numbers = [f for f in fields if f.numeric and not f.huge and f.precision != Precision.APPROXIMATE]
+        numbers += [number for number in numbers if number.kind == "integer"] * 2
         parts = self.some_parts(query, 2)
-        if self.chance(0.06 if query.outer else 0.15):
-            query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
+        if self.chance(0.08 if query.outer else 0.2):
+            term = self.expressions.condition(self.random.choice(parts), parts)
+            if self.chance(0.1):
+                hours = date_part("hour", query.zone)
+                term = self.expressions.quotient_comparison(hours, Expr("6", "6", "integer"))
+            query.schedule.append(term)
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
                 name = self.random.choice(query.measurements)
-                term = self.expressions.comparison(qualify(self.random.choice(fields), name))
+                own = fields + (shared if name == data.HOSTLESS else tags)
+                term = self.expressions.comparison(qualify(self.random.choice(own), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
+            elif numbers and self.chance(0.15):
+                left = self.random.choice(numbers)
+                right = self.random.choice([*numbers, Expr("2", "2", "integer"), Expr("4", "4", "integer")])
+                query.where.append(self.expressions.quotient_comparison(left, right))
+                query.needs_extension = True
             else:
                 operand = self.random.choice(operands)
                 if self.advanced(0.2):
@@ -253,6 +294,12 @@ class Generator:
 
     def add_column(self, query: Query, column: Expr) -> None:
         name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
+        is_precise = column.numeric and not column.huge and column.precision != Precision.APPROXIMATE
+        if is_precise and "date_part" not in column.influxql and self.chance(0.04):
+            column = square_root(column)
+        # InfluxDB passes on NaN, and truncates a quotient of integers.
+        if (query.outer or query.into) and re.search(r"sqrt|stddev| / ", column.influxql):
+            query.needs_extension = True
         if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
             name = "case"
         query.columns[name] = column
@@ -265,8 +312,17 @@ class Generator:
             return self.expressions.case(value, values, others)
         if value.numeric and not value.huge and self.chance(0.6 if query.join else 0.15):
             right = self.random.choice([o for o in values if o.numeric and not o.huge] or [value])
-            return self.expressions.arithmetic(value, right, query.outer is not None)
+            return self.expressions.arithmetic(value, right)
         return value
+
+    def lag(self, query: Query, value: Expr) -> Expr:
+        """Returns an expression that uses the previous `value`."""
+        earlier = add_lag(query, value)
+        if self.chance(0.15):
+            earlier = add_lag(query, earlier)
+        if value.numeric and not value.huge and self.chance(0.4):
+            return self.expressions.arithmetic(value, earlier)
+        return earlier
 
     def choose_columns(self, query: Query) -> None:
         numbers = [field for field in source_fields(query) if field.numeric]
@@ -286,10 +342,10 @@ class Generator:
 
     def choose_raw_transformation(self, query: Query, argument: Expr) -> None:
         if self.advanced(0.3):
-            argument = as_argument(self.expressions.formula(argument, source_fields(query)))
+            argument = as_argument(query, self.expressions.formula(argument, source_fields(query)))
         value = add_call(self.random, query, "", argument)
         if not value.huge and self.advanced(0.4):
-            short = query.bounds[1] < data.FUTURE and query.zone != CALENDAR_ONLY_ZONE
+            short = query.bounds[1] < data.FUTURE
             period = self.random.choice(CALENDAR_PERIODS + SHORT_PERIODS * short)
             query.transformation, value = "", add_derived(query, "cumulative_sum", value, period)
         else:
@@ -300,6 +356,9 @@ class Generator:
         fields, tags = source_fields(query), source_tags(query)
         for field in self.random.choices(fields, k=self.random.randint(1, 3)):
             self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
+        if not query.reads_ties and self.advanced(0.3):
+            value = self.derive(query, self.random.choice(fields), fields, tags)
+            self.add_column(query, self.lag(query, self.random.choice([value] * 6 + tags[:1] + [TIME])))
         if self.chance(0.3):
             self.add_column(query, self.some_parts(query)[0])
         if self.advanced(0.35):
@@ -327,21 +386,28 @@ class Generator:
             argument = qualify(argument, name)
             if query.fill != "carry" and self.advanced(0.15):
                 formula = self.expressions.formula(argument, [qualify(field, name) for field in fields])
-                argument = replace(formula, sql=qualify(as_argument(formula), name).sql)
+                argument = replace(formula, sql=qualify(as_argument(query, formula), name).sql)
         elif same_points and query.calls:
             argument = query.calls[0].argument
         elif query.fill != "carry" and self.chance(0.12):
             others = source_tags(query) + self.some_parts(query)
-            argument = as_argument(self.expressions.case(argument, fields, others, numeric=True))
+            argument = as_argument(query, self.expressions.case(argument, fields, others, numeric=True))
         elif query.fill != "carry" and self.advanced(0.18):
             if not query.subquery and self.chance(0.2):
                 text = self.random.choice([MIXED, stored_field("txt")])
                 return self.expressions.conversion(text, numeric=True)
-            argument = as_argument(self.expressions.formula(argument, fields))
+            argument = as_argument(query, self.expressions.formula(argument, fields))
         return argument
 
     def derivations(self, query: Query) -> Derivations:
-        return Derivations(self.expressions, query, lambda: self.argument(query))
+        def operands(argument: Expr) -> tuple[list[Expr], list[Expr]]:
+            fields = source_fields(query)
+            if query.join:
+                name = next(name for name in query.measurements if f"{name}." in argument.influxql)
+                fields = [qualify(field, name) for field in fields]
+            return fields, source_tags(query)
+
+        return Derivations(self.expressions, query, lambda: self.argument(query), operands)
 
     def call(self, query: Query) -> Expr:
         if not query.transformation and self.advanced(0.4):
@@ -357,6 +423,10 @@ class Generator:
         tags = [group_tag(query, name) for name in query.tags]
         for result in results:
             self.add_column(query, self.derive(query, result, results, []))
+        lags = query.window and not query.parts
+        if lags and self.advanced(0.2):
+            value = self.derive(query, self.random.choice(results), results, [])
+            self.add_column(query, self.lag(query, value))
         if not query.join and self.chance(0.15):
             if query.parts:
                 self.add_column(query, replace(date_part(query.parts[0], query.zone), sql="p0"))
@@ -366,11 +436,13 @@ class Generator:
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags
             hidden = not query.transformation and self.chance(0.35)
             first = self.call(query) if hidden else self.random.choice(operands + results)
+            if lags and first not in operands and self.advanced(0.25):
+                first = self.lag(query, first)
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
                 query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])
-        # The stddev of one point is NaN, which only looks like null, so nothing else may use it.
-        plain = query.fill in ("null", "none") and not (query.outer or query.into or query.transformation)
+        # The stddev of one point is NaN, which becomes null only in a result column.
+        plain = query.fill in ("null", "none") and not query.transformation
         argument = query.calls[0].argument
         if plain and argument.numeric and not argument.huge and self.chance(0.08):
             self.add_column(query, add_call(self.random, query, "stddev", argument))
@@ -388,17 +460,39 @@ class Generator:
             if self.chance(0.2):
                 keys.insert(self.random.randint(0, len(keys)), Expr("time", "t"))
             query.order = [(key, self.random.choice(DIRECTIONS)) for key in keys]
-        elif not query.outer:
-            query.descending = self.chance(0.25)
+        elif self.chance(0.15 if query.outer else 0.25):
+            query.descending = True
+            query.needs_extension |= query.outer is not None
+
+    def column_key(self, query: Query, name: str) -> Expr:
+        """Returns a key of SORDER BY that aggregates an output column."""
+        column = query.columns[name]
+        has_ties = query.parts or (query.reads_ties and not query.aggregated)
+        names = ["count"] + ([] if has_ties else ["first", "last"])
+        if column.numeric:
+            names += ["min", "max"] * 2
+            if column.precision == Precision.EXACT and not column.huge:
+                names += ["sum", "mean", "median", "spread"]
+        function = self.random.choice(names)
+        precision = Precision.EXACT if function == "count" else column.precision
+        sql = FUNCTIONS[function].format(v=f"({column.sql})")
+        return Expr(f'{function}("{name}")', sql, precision=precision, is_of_rows=True)
 
     def choose_ranking(self, query: Query) -> None:
         ranking = Query(query.zone, query.measurements, query.tags, True, query.outer, query.subquery)
         ranking.join, ranking.computed, ranking.time_range = query.join, query.computed, query.time_range
         ranking.where, ranking.schedule = query.where, query.schedule
         derivations = self.derivations(ranking)
+        # A name of the source takes precedence.
+        stored = query.subquery.columns if query.subquery else {}
+        columns = [name for name in query.columns if name not in stored]
+        # The keys cannot read both columns and points.
+        reads_columns = columns and self.chance(0.35)
         for _ in range(self.random.choice([1, 1, 2])):
             if query.tags and self.chance(0.15):
                 key = group_tag(query, self.random.choice(query.tags))
+            elif reads_columns:
+                key = self.column_key(query, self.random.choice(columns))
             else:
                 key = derivations.result(ranking=True) if self.chance(0.2) else derivations.call()
                 if self.chance(0.15):
@@ -411,11 +505,12 @@ class Generator:
         if query.reads_ties and not query.aggregated:
             return
         # As in InfluxDB, a plain LIMIT counts the rows of each call separately.
-        filled = query.fill != "none" and not (query.outer or query.into or query.subquery)
+        filled = query.fill != "none" and not (query.into or query.subquery)
         aligned = len(query.calls) < 2 or filled or query.order or query.having or query.parts
         if aligned and self.chance(0.5 if query.order else 0.15):
             offsets = [0] if query.aggregated and not (query.window or query.parts) else [0, 0, 1, 3]
             query.row_limit = (self.random.randint(1, 8), self.random.choice(offsets))
+            query.needs_extension |= query.outer is not None and len(query.calls) > 1
         # In other queries, SLIMIT also counts the series that have no rows, as in InfluxDB.
         extended = query.having or query.join or query.parts or query.fill == "carry" or query.computed
         counts_rows = extended or query.calls_any(COUNTERS)

@@ -5,7 +5,7 @@ from random import Random
 from typing import Literal
 
 from . import data
-from .model import COUNTERS, Expr, Query
+from .model import ALL_TIME, COUNTERS, Expr, Query
 
 # Where to add which text, and a part of the error message.
 Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "HAVING", "ORDER BY"], str, str]
@@ -53,6 +53,10 @@ def function_mistakes(query: Query) -> Iterator[Mistake]:
         yield "SELECT", "increase(c)", "subquery"
     if query.fill == "carry":
         yield "SELECT", "time_of(last(f))", "not supported with fill(carry)"
+    yield "SELECT", "rate(c, 5)", "must be a duration"
+    yield "SELECT", "increase(c, -1)", "tolerance"
+    yield "SELECT", "max(lag(f))", "lag"
+    yield "WHERE", "lag(f) > 0", "lag"
     if query.derived:
         yield "SELECT", "time_of(mean(f))", "time_of"
 
@@ -61,6 +65,8 @@ def add_mistake(random: Random, query: Query) -> None:
     """Changes one level of the query and sets `error`, unless no mistake applies to that level."""
     level = random.choice(query.levels)
     mistakes = list(name_mistakes(level))
+    if data.HOSTLESS in level.measurements and level.bounds == ALL_TIME:
+        mistakes.append(("WHERE", "host = 'a'", MISMATCH))
     if not level.join and not level.subquery:
         mistakes += type_mistakes(random, level)
         mistakes += function_mistakes(level)

@@ -4,14 +4,18 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Literal
 
-HOUR = 3600 * 10**9
+MINUTE = 60 * 10**9
+HOUR = 60 * MINUTE
 DAY = 24 * HOUR
 Kind = Literal["float", "integer", "string", "boolean"]
 Row = tuple[Any, ...]
 # Includes the start and excludes the end.
 Range = tuple[int, int]
 ALL_TIME = (0, 2**62)
-COUNTERS = ["increase", "rate", "time_weighted_mean"]
+STEP_FUNCTIONS = ["increase", "rate"]
+COUNTERS = [*STEP_FUNCTIONS, "time_weighted_mean", "time_weighted_sum"]
+# The generator uses `integral` only with a schedule. Without one, InfluxDB is the oracle.
+SCHEDULED = [*COUNTERS, "integral"]
 # The constant fills.
 NUMBERS = ["0", "-7"]
 
@@ -35,6 +39,8 @@ class Expr:
     huge: bool = False
     is_tag: bool = False
     is_time: bool = False
+    # Whether this is a key of SORDER BY that aggregates the result rows.
+    is_of_rows: bool = False
 
     @property
     def numeric(self) -> bool:
@@ -46,10 +52,14 @@ class Call:
     # Empty for the raw values below a transformation.
     function: str
     argument: Expr
-    # The percentile, or the unit of a rate in seconds.
+    # The percentile, or the unit of a rate or an integral in seconds.
     parameter: int = 1
     # The maximum age of a held value, or 0.
     age: int = 0
+    # The largest fall of a counter that is not a reset.
+    tolerance: float = 0
+    # Selects steps. In its SQL, `held_x` is the latest value of the field `x` before the row.
+    condition: Expr | None = None
 
 
 @dataclass(frozen=True)
@@ -58,8 +68,12 @@ class Window:
 
     influxql: str
     months: int = 0
-    hours: int = 0
+    hours: float = 0
     sql_offset: str = "0 days"
+
+    @property
+    def duration(self) -> int:
+        return round(self.hours * 60) * MINUTE
 
 
 @dataclass(frozen=True)
@@ -82,8 +96,12 @@ class Query:
     subquery: "Query | None" = None
     omits_zone: bool = False
     inherits_window: bool = False
+    # Set by `inheritance.resolve`: whether any level of the statement has an extension.
+    extended: bool = False
     groups_by_wildcard: bool = False
     join: bool = False
+    # Set by `sql.translate`: whether the results of `data.HOSTLESS` apply to every host.
+    repeats_hostless: bool = False
     into: str = ""
     time_range: Range | None = None
     # An expression for the start of the time range, if it is not written as a number.
@@ -104,6 +122,8 @@ class Query:
     calls: list[Call] = field(default_factory=list)
     # In SQL, these results are the columns `dN`.
     derived: list[Derived] = field(default_factory=list)
+    # The arguments of `lag`. In SQL, the results are the columns `lN`.
+    lags: list[Expr] = field(default_factory=list)
     # Applies to the only call.
     transformation: str = ""
     columns: dict[str, Expr] = field(default_factory=dict)
@@ -111,6 +131,8 @@ class Query:
     # Keys and their directions. Empty if the order is only by time, which `descending` then describes.
     order: list[tuple[Expr, str]] = field(default_factory=list)
     descending: bool = False
+    # Whether this level has something that InfluxDB refuses, or for which only InfluxDB is an oracle.
+    needs_extension: bool = False
     # A query without windows, whose `order` has the keys of SORDER BY.
     ranking: "Query | None" = None
     # Each is a limit and an offset.
@@ -128,6 +150,11 @@ class Query:
     def keys(self) -> str:
         """The SQL columns that identify a series."""
         return ", ".join(["series", *self.tags])
+
+    @property
+    def group(self) -> str:
+        """The SQL columns that identify a row of aggregates."""
+        return ", ".join([self.keys, "t", *(f"p{n}" for n in range(len(self.parts)))])
 
     @property
     def bounds(self) -> Range:

@@ -10,18 +10,45 @@ from dataclasses import dataclass, replace
 
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
+from .data import FIRST_POD_SHARDS_END, HOSTLESS
 from .inheritance import over_range, widened
 from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
 
 
-def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
+def references(query: Query, expressions: list[Expr], prefix: str, repeating: bool = False) -> list[int]:
     """Returns the numbers of the columns `aN` or `dN` that expressions use, directly or in a total."""
     text = " ".join(expression.sql for expression in expressions)
     for number, derived in reversed(list(enumerate(query.derived))):
         if derived.function == "total" and re.search(rf"\bd{number}\b", text):
-            text += " " + derived.value.sql
+            text += "" if repeating and is_repeated(query, derived.value) else " " + derived.value.sql
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
+
+
+def measurements(query: Query, expression: Expr, in_totals: bool = True) -> set[str]:
+    """Returns the measurements that an expression reads. `in_totals` includes a total of only one."""
+    names = set()
+    for prefix, number in re.findall(r"\b([adl])(\d+)\b", expression.sql):
+        if prefix == "a":
+            names |= {m for m in query.measurements if f"{m}." in query.calls[int(number)].argument.influxql}
+        else:
+            value = query.lags[int(number)] if prefix == "l" else query.derived[int(number)].value
+            if in_totals or not is_total(query, prefix + number) or len(measurements(query, value)) > 1:
+                names |= measurements(query, value, in_totals)
+    return names
+
+
+def lacking_tags(query: Query) -> list[str]:
+    """Returns the grouped tags that `HOSTLESS` lacks, or that are computed only from such tags."""
+    values = {name: query.computed[name].sql if name in query.computed else name for name in query.tags}
+    # A tag counts only if another measurement has it in the shards that the query reads.
+    tags = "host|rack|state_tag" if query.read_range[0] < FIRST_POD_SHARDS_END else "host"
+    return [n for n, sql in values.items() if re.search(rf"\b({tags})\b", sql) and "site" not in sql]
+
+
+def is_repeated(query: Query, expression: Expr) -> bool:
+    """Returns whether an expression has one result for all hosts, because its measurement has none."""
+    return query.repeats_hostless and measurements(query, expression) == {HOSTLESS}
 
 
 def is_point_time(query: Query, column: str) -> bool:
@@ -43,6 +70,23 @@ def filled(query: Query, column: str) -> str:
     return f"coalesce({value}, {query.fill})" if is_constant else value
 
 
+def union(parts: list[str]) -> str:
+    return " UNION ALL BY NAME ".join(f"({part})" for part in parts)
+
+
+def merged(query: Query, parts: list[str], values: list[str]) -> str:
+    """Combines the rows that several parts have for the same group. `values` are aggregates of these."""
+    return f"SELECT {query.group}, {', '.join(values)} FROM ({union(parts)}) GROUP BY {query.group}"
+
+
+def is_total(query: Query, column: str) -> bool:
+    return column.startswith("d") and query.derived[int(column[1:])].function == "total"
+
+
+def with_total(rows: str, value: str, name: str) -> str:
+    return f"SELECT *, sum(({value})::DOUBLE) OVER (PARTITION BY series, t) {name} FROM ({rows})"
+
+
 @dataclass
 class Results:
     oracle: Oracle
@@ -55,20 +99,53 @@ class Results:
         return Aggregation(self.oracle, query, calls, self.source(query), self.now)
 
     def sql(self, query: Query, expressions: list[Expr]) -> str:
+        names = {name for expression in expressions for name in measurements(query, expression)}
+        repeats = query.repeats_hostless and HOSTLESS in names and len(names) > 1
+        return self.repeating(query, expressions) if repeats else self.joined(query, expressions)
+
+    def repeating(self, query: Query, expressions: list[Expr]) -> str:
+        """Like `joined`, but copies the results of the measurement without hosts to each host's series."""
+        columns = [f"{prefix}{n}" for prefix in "ad" for n in references(query, expressions, prefix, True)]
+        totals = {c: query.derived[int(c[1:])].value for c in columns if is_total(query, c)}
+        inputs = [Expr("", column) for column in columns if column not in totals]
+        repeated = [value for value in inputs if is_repeated(query, value)]
+        own = [self.joined(query, [value for value in inputs if value not in repeated])]
+        # Inside its own total, the measurement keeps its series.
+        apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
+        for column, value in apart.items():
+            rows = self.joined(query, [value])
+            own.append(f"SELECT {query.group}, {value.sql} AS of_{column} FROM ({rows})")
+        parts = ["FROM own"]
+        if repeated:
+            lacking = lacking_tags(query)
+            shared = ", ".join(["series", *(name for name in query.tags if name not in lacking)])
+            parts.append(f"""
+                FROM (SELECT * EXCLUDE ({', '.join(lacking)}) FROM ({self.joined(query, repeated)}))
+                JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
+        values = [f"{filled(query, value.sql)} {value.sql}" for value in inputs]
+        values += [f"{filled(query, f'of_{column}')} of_{column}" for column in apart]
+        sql = f"WITH own AS MATERIALIZED ({union(own)}) {merged(query, parts, values)}"
+        for column, value in totals.items():
+            sql = with_total(sql, f"of_{column}" if column in apart else value.sql, column)
+        return sql
+
+    def joined(self, query: Query, expressions: list[Expr]) -> str:
         calls = references(query, expressions, "a")
+        # An integral is not filled, so its rows are joined to those of the other calls.
+        integrals = [n for n in calls if query.calls[n].function == "integral"]
+        others = [n for n in calls if n not in integrals]
         derived = {n: query.derived[n] for n in references(query, expressions, "d")}
         joined = {n: function for n, function in derived.items() if function.function != "total"}
-        parts = [self.aggregation(query, calls).sql()] if calls else []
+        parts = [self.aggregation(query, others).sql()] if others else []
+        parts += [self.aggregation(query, integrals).groups()] if integrals else []
         parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
         sql = parts[0]
         if len(parts) > 1 or (joined and query.window):
             columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
             values = [f"{filled(query, column)} {column}" for column in columns]
-            rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
-            sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY {query.keys}, t"
+            sql = merged(query, parts, values)
         for n in sorted(derived.keys() - joined.keys()):
-            total = f"sum(({derived[n].value.sql})::DOUBLE) OVER (PARTITION BY series, t)"
-            sql = f"SELECT *, {total} d{n} FROM ({sql})"
+            sql = with_total(sql, derived[n].value.sql, f"d{n}")
         return sql
 
     def values(self, query: Query, value: Expr, name: str = "v") -> str:
@@ -113,7 +190,14 @@ class Results:
         if window.months:
             count = length.months // window.months
             return {starts[n]: starts[n - count] for n in range(max(first, count), last + 1)}
-        pairs = {time: counterpart(time, length, query.zone) for time in starts[first : last + 1]}
+        if length.hours % 24:
+            return {time: time - length.duration for time in starts[first : last + 1]}
+        # Whole days follow the local clock, which UTC stands in for.
+        by_label = self.oracle.starts_by_label(window, query.zone)
+        pairs = {
+            time: by_label.get(counterpart(label, length, "UTC") or 0)
+            for label, time in by_label.items() if starts[first] <= time <= starts[last]
+        }
         return {time: earlier for time, earlier in pairs.items() if earlier}
 
     def running_total(self, query: Query, value: Expr, period: Window) -> str:

@@ -4,13 +4,31 @@ import re
 from dataclasses import replace
 
 from .aggregates import conjunction, selected
-from .data import COLUMNS
+from .data import COLUMNS, HOSTLESS
 from .expressions import group_tag
 from .inheritance import over_range
-from .model import Query
+from .model import Expr, Query
 from .oracle import Oracle
-from .results import Results
+from .results import Results, is_repeated, lacking_tags, measurements
 from .scalars import cast
+
+EARLIER_ROWS = "ORDER BY t ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING"
+
+
+def latest(value: str, series: str) -> str:
+    """Returns the latest value that is not null in the earlier rows of a series."""
+    return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {series} {EARLIER_ROWS})"
+
+
+def with_chosen_steps(query: Query, rows: str, series: str) -> tuple[str, list[str]]:
+    """Adds a column `chosenN` for each call with a condition. Returns the rows and these names."""
+    conditions = {f"chosen{n}": call.condition for n, call in enumerate(query.calls) if call.condition}
+    if not conditions:
+        return rows, []
+    fields = sorted({name for condition in conditions.values() for name in condition.fields})
+    held = "".join(f", {latest(name, series)} held_{name}" for name in fields)
+    chosen = ", ".join(f"{condition.sql} AS {name}" for name, condition in conditions.items())
+    return f"(SELECT *, {chosen} FROM (SELECT *{held} FROM {rows}))", list(conditions)
 
 
 def source(oracle: Oracle, query: Query, now: int) -> str:
@@ -19,33 +37,51 @@ def source(oracle: Oracle, query: Query, now: int) -> str:
     terms = conjunction(query.where).replace("format_float(never)", "''")
     tags = "".join(f", coalesce({cast(key, 'string').sql}, '') AS {n}" for n, key in query.computed.items())
     if query.subquery:
-        return f"SELECT *{tags} FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
+        rows, _ = with_chosen_steps(query, f"({translate(oracle, query.subquery, now)})", "stored_tags")
+        return f"SELECT *{tags} FROM {rows} WHERE {terms}"
     name = repr("_".join(query.measurements)) if query.join else "m"
-    measurements = ", ".join(map(repr, query.measurements))
+    names = ", ".join(map(repr, query.measurements))
     # DuckDB spends most of its time planning, and that time grows with the number of columns.
     expressions = [*query.columns.values(), *(call.argument for call in query.calls), *dict(query.order)]
+    expressions += query.lags
     used = {"t", "stored_tags", *query.tags, *re.findall(r"\w+", " ".join(e.sql for e in expressions))}
-    columns = ", ".join(column for column in COLUMNS if column in used and column not in query.computed)
-    return f"SELECT {columns}{tags}, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+    rows, chosen = with_chosen_steps(query, "points", "m, stored_tags")
+    columns = ", ".join([c for c in COLUMNS if c in used and c not in query.computed] + chosen)
+    return f"SELECT {columns}{tags}, {name} AS series FROM {rows} WHERE m IN ({names}) AND {terms}"
 
 
 def results(oracle: Oracle, now: int) -> Results:
     return Results(oracle, lambda query: source(oracle, query, now), now)
 
 
-def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
-    """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
-    ranking = replace(ranking, zone=query.zone, descending=query.descending)
+def reads_points(query: Query, key: Expr) -> bool:
+    """Returns whether a key of SORDER BY is neither a tag nor a function of an output column."""
+    return key.influxql not in query.tags and not key.is_of_rows
+
+
+def with_rank(oracle: Oracle, query: Query, ranking: Query, number: int, rows: str, now: int) -> str:
+    """Adds a key of SORDER BY that reads points, as the column `rankN`."""
+    ranking = replace(ranking, zone=query.zone, descending=query.descending, extended=True)
+    ranking.repeats_hostless = query.repeats_hostless
     ranking = over_range(oracle, ranking, query.result_range)
-    keys = {n: key for n, (key, _) in enumerate(ranking.order) if key.influxql not in query.tags}
-    values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
-    return f"SELECT {query.keys}, {values} FROM ({results(oracle, now).sql(ranking, list(keys.values()))})"
+    key, _ = ranking.order[number]
+    tags = [name for name in query.tags if name not in lacking_tags(query) or not is_repeated(ranking, key)]
+    keys = ", ".join(["series", *tags])
+    ranks = f"SELECT {keys}, {key.sql} AS rank{number} FROM ({results(oracle, now).sql(ranking, [key])})"
+    return f"FROM ({rows}) LEFT JOIN ({ranks}) USING ({keys})"
 
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
+    sql = filled_rows(oracle, query, now)
+    for number, value in enumerate(query.lags):
+        sql = f"SELECT *, {latest(value.sql, query.keys)} l{number} FROM ({sql})"
+    return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+
+
+def filled_rows(oracle: Oracle, query: Query, now: int) -> str:
     if query.calls:
-        sql = results(oracle, now).sql(query, [*query.columns.values(), *filter(None, [query.having])])
-        return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+        expressions = [*query.columns.values(), *query.lags, *filter(None, [query.having])]
+        return results(oracle, now).sql(query, expressions)
     sql = f"{source(oracle, query, now)} AND {selected(query)}"
     if query.subquery:
         # Every row of a subquery is returned, even if the selected columns are null.
@@ -61,12 +97,12 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
     return f"FROM ({sql}) QUALIFY {rank} BETWEEN {offset + 1} AND {offset + count}"
 
 
-def outer_tags_first(query: Query) -> list[str]:
-    outer = outer_tags_first(query.outer) if query.outer else []
-    return [name for name in dict.fromkeys(outer + query.tags) if name in query.tags]
-
-
 def translate(oracle: Oracle, query: Query, now: int) -> str:
+    if HOSTLESS in query.measurements and lacking_tags(query):
+        outputs = [(query, value) for value in [*query.columns.values(), *filter(None, [query.having])]]
+        if ranking := query.ranking:
+            outputs += [(ranking, key) for key, _ in ranking.order if reads_points(query, key)]
+        query.repeats_hostless = any(len(measurements(*output, in_totals=False)) > 1 for output in outputs)
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
@@ -75,13 +111,16 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     # DuckDB sorts nulls last in both directions.
     keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
     row_order = ", ".join([*keys, f"t{reverse}", *parts])
-    by_tags = identity if keys or query.ranking or query.computed else ["series", *outer_tags_first(query)]
-    by_tags = [group_tag(query, name).sql for name in by_tags]
+    by_tags = [group_tag(query, name).sql for name in identity]
     series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in by_tags])
     in_series = f"OVER (PARTITION BY {', '.join(identity)} ORDER BY {row_order})"
     if keys:
         values = ", ".join(f"{key.sql} AS key{n}" for n, (key, _) in enumerate(query.order))
         sql = f"SELECT *, {values} FROM ({sql})"
+    for n, (key, _) in enumerate(query.ranking.order if query.ranking else []):
+        if key.is_of_rows:
+            values = f"SELECT {query.keys}, {key.sql} AS rank{n} FROM ranked GROUP BY ALL"
+            sql = f"WITH ranked AS MATERIALIZED ({sql}) FROM ranked JOIN ({values}) USING ({query.keys})"
     sql = keep(sql, f"row_number() {in_series}", query.row_limit)
     if ranking := query.ranking:
         ranked = [
@@ -89,8 +128,9 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
             for n, (key, direction) in enumerate(ranking.order)
         ]
         series_order = ", ".join(ranked + by_tags)
-        if any(key.influxql not in query.tags for key, _ in ranking.order):
-            sql = f"FROM ({sql}) LEFT JOIN ({ranks(oracle, query, ranking, now)}) USING ({query.keys})"
+        for n, (key, _) in enumerate(ranking.order):
+            if reads_points(query, key):
+                sql = with_rank(oracle, query, ranking, n, sql, now)
     elif keys:
         firsts = ", ".join(f"first_value(key{n}) {in_series} first_key{n}" for n in range(len(keys)))
         sql = f"SELECT *, {firsts} FROM ({sql})"
@@ -98,8 +138,8 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
     if query.outer:
         # The tags that tell series apart for a counter function.
-        stored = f"concat_ws(',', {', '.join(identity)})" if query.calls or query.computed else "stored_tags"
-        columns.append(f"{stored} AS stored_tags")
+        stored = identity if query.calls else ["stored_tags", *query.computed]
+        columns.append(f"concat_ws(',', {', '.join(stored)}) AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:
         return written_points(query, sql)
