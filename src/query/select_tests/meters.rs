@@ -73,8 +73,14 @@ fn integral_counts_only_the_selected_time() {
         "m v=0 0\nm v=40 40",
         &[
             ("integral(v) FROM m WHERE date_part('second', time) % 20 = 0", "[[0,800"),
-            ("integral(v) FROM m WHERE date_part('second', time) < 10", "[[0,50"),
-            ("integral(v) FROM m WHERE date_part('second', time) >= 10 ORDER BY time DESC", "[[0,750"),
+            (
+                "integral(v) FROM m WHERE date_part('hour', time) = 0 AND date_part('second', time) < 10",
+                "[[0,50",
+            ),
+            (
+                "integral(v) FROM m WHERE date_part('hour', time) + date_part('second', time) >= 10 ORDER BY time DESC",
+                "[[0,750",
+            ),
         ],
     );
 }
