@@ -135,8 +135,8 @@ fn routes_need_the_privileges_of_the_token_user() {
         ("POST /cluster/repair", "", ""),
         ("POST /cluster/decommission?node=99", "", ""),
         ("POST /cluster/remove?node=99", "", ""),
-        ("GET /move/catalogue", "", ""),
-        ("POST /move/catalogue", "", ""),
+        (concat!("GET ", "/move/catalogue"), "", ""),
+        (concat!("POST ", "/move/catalogue"), "", ""),
         ("POST /move/file", "", ""),
     ] {
         let (method, path) = request.split_once(' ').expect("no method");

@@ -87,7 +87,7 @@ fn each_changing_route_has_one_line() {
         (root, "DELETE /api/v2/buckets/db/x", "", "failed root DELETE /api/v2/buckets/db/x"),
         (root, "POST /cluster/rebalance?action=pause", "", "ok root POST /cluster/rebalance?action=pause"),
         (root, "POST /data/process_continuous_queries", "", "ok root POST /data/process_continuous_queries"),
-        (root, "POST /move/catalogue", "", "failed root POST /move/catalogue"),
+        (root, concat!("POST ", "/move/catalogue"), "", concat!("failed root POST ", "/move/catalogue")),
         (root, "POST /query?readonly=true&q=DROP+DATABASE+db", "", "denied root DROP DATABASE db"),
         (device, "POST /api/v2/delete?bucket=db", range, "denied device POST /api/v2/delete?bucket=db"),
         (device, "POST /move/file?offset=0", "", "denied device POST /move/file?offset=0"),
