@@ -185,3 +185,9 @@ fn systemd_unit_waits_for_its_disk_and_the_clock() {
     assert!(config.contains(&format!("\ndir = {:?}", value("RequiresMountsFor="))));
     assert!(value("After=").contains("time-sync.target"));
 }
+
+#[test]
+fn systemd_unit_keeps_journald_from_dropping_audit_lines() {
+    let unit = include_str!("../../../scripts/packaging/tidemark.service");
+    assert!(unit.lines().any(|line| line == "LogRateLimitIntervalSec=0"));
+}
