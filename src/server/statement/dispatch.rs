@@ -44,9 +44,15 @@ impl Context {
 
     /// Returns whether the user sent a rejected line. A longer name is stored cut, so it may be another's.
     fn has_sent(&self, reject: &Reject) -> bool {
-        let name = reject.sender.rsplit_once('@').map(|(name, _)| name);
+        let name = sender_name(&reject.sender);
         self.user.as_ref().is_some_and(|user| user.name.len() <= NAME_BYTES_MAX && name == Some(&user.name))
     }
+}
+
+/// Returns the user of `user@address`. A name may contain `@`, and that is also the Unix socket's address.
+fn sender_name(sender: &str) -> Option<&str> {
+    let name = sender.strip_suffix("@@").or_else(|| Some(sender.rsplit_once('@')?.0));
+    name.filter(|name| !name.is_empty())
 }
 
 /// Executes one statement and writes its result to `sink`.
@@ -234,4 +240,23 @@ async fn send_series(results: Vec<Series>, sink: &mut dyn ResultSink) -> Result<
         sink.series(series).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sender_is_recognized_on_every_socket() {
+        for (sender, expected) in [
+            ("eva@10.0.0.1", Some("eva")),
+            ("eva@@", Some("eva")),
+            ("eva@@::1", Some("eva@")),
+            ("eva@example.org@@", Some("eva@example.org")),
+            ("10.0.0.1", None),
+            ("@", None),
+        ] {
+            assert_eq!(sender_name(sender), expected, "{sender}");
+        }
+    }
 }
