@@ -3,6 +3,8 @@
 //! The router marks each request that can make a change, and logs it when it ends. A handler can describe the
 //! change more exactly, or pass the duty to the executor, which logs each statement that it starts.
 
+use std::mem::ManuallyDrop;
+
 use tidemark_influxql::ResolvedStatement;
 use tidemark_meta::Command;
 
@@ -12,6 +14,7 @@ use super::log_queue::truncated;
 use super::reply::HttpResult;
 use super::{Head, Http};
 use crate::auth::audit::{Line, Outcome};
+use crate::auth::caller::AuthError;
 use crate::error::ApiError;
 use crate::statement::executor::{display_text, has_secret, is_mutation};
 
@@ -26,11 +29,24 @@ pub(super) struct RequestAudit<'a> {
 
 impl RequestAudit<'_> {
     pub(super) fn finish(self, result: &HttpResult) {
-        let error = result.as_ref().err();
-        match (error, self.head.change.replace(Change::None)) {
-            (Some(error), _) if error.status == 401 => self.log_failed_login(error),
-            (_, Change::None) => {}
-            (_, change) => self.log(outcome(&change, error), change, error),
+        ManuallyDrop::new(self).end(Some(result));
+    }
+
+    /// `result` is `None` if the request was canceled.
+    fn end(&self, result: Option<&HttpResult>) {
+        let error = result.and_then(|result| result.as_ref().err());
+        let change = self.head.change.replace(Change::None);
+        if let Some(error) = error.filter(|error| error.status == 401) {
+            return self.log_failed_login(&error.text);
+        }
+        // A form is read after the header's credentials have failed, and can end the request in another way.
+        if let Login::Failed(failure) = &*self.head.login.borrow()
+            && failure.cause != AuthError::Busy
+        {
+            self.log_failed_login(&failure.cause.to_string());
+        }
+        if !matches!(change, Change::None) {
+            self.log(result.map_or(Outcome::Unknown, |_| outcome(&change, error)), change, error);
         }
     }
 
@@ -62,7 +78,7 @@ impl RequestAudit<'_> {
         }
     }
 
-    fn log_failed_login(&self, error: &ApiError) {
+    fn log_failed_login(&self, error: &str) {
         let (head, login) = (self.head, self.head.login.borrow());
         let (user, token) = match &*login {
             // Browsers and many clients first try without credentials.
@@ -73,15 +89,13 @@ impl RequestAudit<'_> {
         };
         let text = format!("{} {}", head.parts.method, loggable_path(head.parts.uri.path()));
         let line = Line::new(&head.client(None), "", text).with_user(user, token);
-        self.http.executor.audit().record_refusal(Outcome::LoginFailed, line.with_error(Some(&error.text)));
+        self.http.executor.audit().record_refusal(Outcome::LoginFailed, line.with_error(Some(error)));
     }
 }
 
 impl Drop for RequestAudit<'_> {
     fn drop(&mut self) {
-        if !matches!(*self.head.change.borrow(), Change::None) {
-            self.log(Outcome::Unknown, self.head.change.replace(Change::None), None);
-        }
+        self.end(None);
     }
 }
 

@@ -126,6 +126,17 @@ fn failed_logins_are_logged_once_and_name_only_existing_users() {
 }
 
 #[test]
+fn failed_login_is_logged_although_its_form_is_refused() {
+    let server = Server::start(JSON_LOG);
+    let headers =
+        [("Authorization", "Token root:wrong"), ("Content-Type", "application/x-www-form-urlencoded")];
+    let form = "a=1&".repeat(20_000);
+    let send = || server.node.client().request("POST", "/query", &headers, form.as_bytes()).status;
+    let lines = audited(&server, || assert_eq!(send(), 400));
+    assert_eq!(summaries(&lines), ["login_failed root POST /query"]);
+}
+
+#[test]
 fn line_names_the_user_of_the_form_and_survives_a_long_database() {
     let server = Server::start(JSON_LOG);
     let form = format!("u=root&p=hunter2&db={}&q=DROP+USER+writer", "x".repeat(200_000));
