@@ -35,7 +35,8 @@ pub(super) enum Change {
     Step,
     /// A description of a metadata command.
     Command(String),
-    /// Statements that have not reached the executor. `has_secret` is whether an error may quote a secret.
+    /// Statements that have not reached the executor, or the request that they will be made from.
+    /// `has_secret` is whether an error may quote a secret.
     Statements { database: String, text: String, has_secret: bool },
 }
 

@@ -102,6 +102,17 @@ fn each_changing_route_has_one_line() {
 }
 
 #[test]
+fn refused_bucket_request_names_its_bucket() {
+    let server = Server::start(JSON_LOG);
+    let device = server.with_token("device");
+    for method in ["DELETE", "PATCH"] {
+        let lines = audited(&server, || _ = device.request(method, "/api/v2/buckets/db%2Fautogen", ""));
+        assert_eq!(summaries(&lines), [format!("denied device {method} /api/v2/buckets/db/autogen")]);
+        assert_eq!(lines[0]["database"], "db");
+    }
+}
+
+#[test]
 fn failed_logins_are_logged_once_and_name_only_existing_users() {
     let server = Server::start(JSON_LOG);
     let expired = server.root.create_token("old FOR device WITH DURATION 1ns");

@@ -12,7 +12,9 @@ use tidemark_net::http1::RequestBody;
 
 use super::organizations::ORGANIZATION_ID;
 use super::request::{BucketName, Request, UNNAMED_POLICY};
+use crate::auth::caller::bounded;
 use crate::error::ApiError;
+use crate::http::head::Change;
 use crate::http::reply::HttpResult;
 use crate::http::{Head, Http, reply};
 
@@ -65,6 +67,12 @@ impl Http {
             });
         };
         let bucket = BucketName::parse(&id)?;
+        if matches!(head.parts.method, Method::PATCH | Method::DELETE) {
+            // A logged URL ends at its first escape, and clients escape the slash of the ID.
+            let text = format!("{} {BUCKET_PATH}{}", head.parts.method, bounded(&id));
+            let database = bucket.database.to_owned();
+            head.change.replace(Change::Statements { database, text, has_secret: false });
+        }
         if bucket.policy.is_empty() && head.parts.method != Method::GET {
             let text = format!("illegal bucket ID {id:?}: use the form \"database/retention-policy\"");
             return Err(ApiError::bad_request(text));
