@@ -96,8 +96,10 @@ impl Http {
         {
             return Err(ApiError::overload(reason));
         }
+        let creates_token =
+            statements.iter().any(|it| matches!(it.original(), Statement::CreateToken { .. }));
         if context.is_detached {
-            if statements.iter().any(|it| matches!(it.original(), Statement::CreateToken { .. })) {
+            if creates_token {
                 return Err(ApiError::bad_request(
                     "CREATE TOKEN returns its secret only once: omit async=true",
                 ));
@@ -109,7 +111,11 @@ impl Http {
                 .spawn(Priority::Query, run_detached(runtime.clone(), executor, statements, memory, context));
             return Ok(reply::no_content());
         }
-        let options = self.encoding_options(head, &parameters)?;
+        let mut options = self.encoding_options(head, &parameters)?;
+        if creates_token {
+            // A secret is returned only once, so the response must be complete.
+            options.row_max = 0;
+        }
         head.change.replace(Change::None);
         self.execute_and_stream(statements, memory, is_large, context, options, cancellation).await
     }

@@ -67,6 +67,14 @@ fn tokens_are_listed_and_survive_a_restart_and_a_rename() {
 }
 
 #[test]
+fn row_limit_cuts_off_no_secret() {
+    let server = Server::start("max-row-limit = 2");
+    let creations = String::from_iter((0..3).map(|at| format!("; CREATE TOKEN t{at} FOR device")));
+    let body = server.root.query(&format!("SHOW DATABASES{creations}")).body;
+    assert_eq!(body.matches("tmk_").count(), 3, "{body}");
+}
+
+#[test]
 fn expired_token_is_refused_but_stays_listed() {
     let server = Server::start("");
     let token = server.root.create_token("t FOR device WITH DURATION 5s");
