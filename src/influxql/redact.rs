@@ -32,6 +32,12 @@ pub fn is_token_secret(text: &str) -> bool {
     digits.len() == TOKEN_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns the parts of the text that have the form of a secret, even inside a longer word.
+pub fn find_token_secrets(text: &str) -> impl Iterator<Item = &str> {
+    let length = TOKEN_PREFIX.len() + TOKEN_DIGITS;
+    token_secrets(text).filter_map(move |range| text[range].get(..length))
+}
+
 /// Returns the text with [`REDACTED`] in place of anything that looks like the secret of a token.
 pub fn redact_tokens(text: &str) -> Cow<'_, str> {
     if contains_token(text) { redact_ranges(text, token_secrets(text).collect()).into() } else { text.into() }

@@ -1,8 +1,10 @@
-//! CREATE TOKEN and SHOW TOKENS.
+//! CREATE TOKEN and SHOW TOKENS, and the check that keeps secrets out of the metadata.
 
 use std::slice;
 
 use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_influxql::ast::Statement;
+use tidemark_influxql::find_token_secrets;
 use tidemark_meta::{ClusterMeta, Command, MetaError, TokenInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, ResultSink, Series};
@@ -28,6 +30,20 @@ pub(super) async fn create(
     let info = TokenInfo { name: name.to_owned(), hash: token::hash(&secret), created_at: now, expires_at };
     ddl::propose(environment, Command::CreateTokens { user: user.to_owned(), tokens: vec![info] }).await?;
     sink.series(Series::from_rows(b"", &["token"], vec![vec![Cell::text(secret)]])).await
+}
+
+/// Fails if a statement has the secret of an existing token, other than as a password or in the URL of a
+/// subscription. The journal stores every proposed command, even one that fails.
+pub(super) fn refuse_secrets(statement: &Statement, meta: &ClusterMeta) -> Result<()> {
+    let is_known = |secret: &str| meta.users.by_token(&token::hash(secret)).is_some();
+    // Formatting redacts exactly the places where a secret belongs.
+    if meta.users.token_count() > 0 && find_token_secrets(&statement.to_string()).any(is_known) {
+        return Err(QueryError::statement(
+            "the statement contains the secret of a token, and would store it; use a name from SHOW TOKENS, \
+             or drop the token first",
+        ));
+    }
+    Ok(())
 }
 
 /// Lists the tokens of one user, or of all.

@@ -121,6 +121,24 @@ fn creating_and_dropping_a_token_takes_effect_on_every_node_at_once() {
 }
 
 #[test]
+fn changes_refuse_the_secret_of_a_token_except_as_a_password() {
+    let server = Server::start("");
+    let token = server.root.create_token("t FOR writer");
+    let changes = [
+        "CREATE DATABASE x@0",
+        "CREATE USER @ WITH PASSWORD 'p'",
+        "CREATE CONTINUOUS QUERY q ON db BEGIN SELECT max(v) INTO @ FROM m GROUP BY time(1h) END",
+        "DELETE FROM m WHERE a = '@'",
+    ];
+    for change in changes {
+        let body = server.root.query(&change.replace('@', &token)).body;
+        assert!(body.contains("contains the secret of a token"), "{change}: {body}");
+        server.root.rows(&change.replace('@', &format!("tmk_{}", "0".repeat(48))));
+    }
+    server.root.rows(&format!("SET PASSWORD FOR reader = '{token}'"));
+}
+
+#[test]
 fn no_log_listing_or_file_has_a_token() {
     let mut server = Server::start("log-enabled = true\n[coordinator]\nlog-queries-after = \"1ns\"");
     let (client, token) = (server.node.client(), server.root.create_token("t FOR writer"));

@@ -25,7 +25,7 @@ use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
 use crate::statement::delete::check_clock;
-use crate::statement::{Context, execute, into, normalize};
+use crate::statement::{Context, execute, into, normalize, token};
 
 /// The approximate memory of any running statement: its futures, its plan and its small buffers.
 const STATEMENT_BYTES: u64 = 24 << 10;
@@ -114,6 +114,7 @@ impl Executor {
                 })
                 .map_err(|reason| job.deny(&reason))?;
             }
+            token::refuse_secrets(job.resolved.statement(), &meta)?;
         }
         // A draining node may have been removed already, and nobody waits for the lease of such a node.
         let lacks_lease = reads_cluster_state(statement)
