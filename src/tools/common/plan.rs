@@ -18,7 +18,7 @@ pub(crate) enum Line {
     Replace,
     /// An object of the target that differs from the source's, and stays as it is.
     Keep,
-    /// A part of the source that the command line excludes.
+    /// A part of the source that the command line excludes, or that would be unsafe to add.
     LeftOut,
     Note,
     /// Something that was asked for and cannot be done. The rest is done, and the exit status is 1.

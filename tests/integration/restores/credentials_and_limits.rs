@@ -87,16 +87,35 @@ fn new_server_gets_tokens_grants_and_limits() {
 fn existing_user_gets_no_tokens() {
     let ((node, _), repository) = (shared_node(), Repository::new());
     repository.snapshot(&node, "");
-    execute(&node, "DROP TOKEN t FOR sensor");
+    execute(&node, "DROP TOKEN t FOR sensor; CREATE TOKEN rotated FOR sensor");
     let other = Node::start("");
     execute(&other, "CREATE USER sensor WITH PASSWORD 'p'");
     for target in [&node, &other] {
         repository.restore(target, "").succeeds().prints("left out: 1 token of user sensor");
-        assert!(!execute(target, "SHOW TOKENS").contains("sensor"));
+        assert!(!execute(target, "SHOW TOKENS").contains(r#""sensor","t""#));
     }
     execute(&other, "DROP USER sensor");
     repository.restore(&other, "").succeeds();
     assert_shows(&other, "SHOW TOKENS", r#"["sensor","t","#);
+}
+
+#[test]
+fn same_user_without_any_token_makes_the_restore_incomplete() {
+    let ((node, _), repository) = (shared_node(), Repository::new());
+    repository.snapshot(&node, "");
+    // An interrupted restore leaves the same state.
+    execute(&node, "DROP TOKEN t FOR sensor");
+    repository.restore(&node, "").fails_with("MISSING: 1 token of user sensor");
+    assert!(!execute(&node, "SHOW TOKENS").contains("sensor"));
+}
+
+#[test]
+fn administrator_is_not_advised_to_drop_itself() {
+    let ((source, _), repository, target) = (shared_node(), Repository::new(), Node::start(""));
+    create_token(&source, "t FOR root");
+    repository.snapshot(&source, "");
+    execute(&target, "CREATE USER root WITH PASSWORD 'p' WITH ALL PRIVILEGES");
+    repository.restore(&target, "").succeeds().prints("log in as an administrator of another name");
 }
 
 #[test]

@@ -110,23 +110,27 @@ impl Planner<'_> {
         if let Some(hash) = hash.cloned() {
             let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
             self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
-            self.add_tokens(user, existing.is_none());
+            self.add_tokens(user, existing);
         }
         user.privileges.iter().for_each(|grant| self.add_grant(&user.name, grant));
     }
 
     /// Only a user that this run creates gets its tokens. An existing one may be another user of the same
     /// name, or may have had them revoked.
-    fn add_tokens(&mut self, user: &UserInfo, is_new: bool) {
+    fn add_tokens(&mut self, user: &UserInfo, existing: Option<&UserInfo>) {
         let name = &user.name;
-        if !is_new {
+        if let Some(existing) = existing {
             let is_present = |token: &TokenInfo| {
                 self.target.users.by_token(&token.hash).is_some_and(|(owner, _)| owner.name == *name)
             };
             let count = user.tokens.iter().filter(|token| !is_present(token)).count();
-            let advice = "because the user already exists; to restore tokens, drop the user first";
-            let line = (count > 0).then(|| format!("{}, {advice}", describe_tokens(name, count)));
-            return self.plan.extend(Line::LeftOut, line);
+            // Without an administrator, anyone can create the next one.
+            let first = if existing.admin { "log in as an administrator of another name, " } else { "" };
+            let advice = format!("to restore tokens, {first}drop the user and run this command again");
+            let tokens = describe_tokens(name, count);
+            let line = (count > 0).then(|| format!("{tokens}, because the user already exists; {advice}"));
+            let kind = if is_partly_restored(existing, user) { Line::Missing } else { Line::LeftOut };
+            return self.plan.extend(kind, line);
         }
         let count = user.tokens.len();
         self.plan.extend(Line::Create, (count > 0).then(|| describe_tokens(name, count)));
@@ -160,6 +164,14 @@ impl Planner<'_> {
         };
         self.expect(object, "", command);
     }
+}
+
+/// Returns whether `existing` looks as a restore of `wanted` leaves it if it stops before one of the commands
+/// for tokens. Password hashes are salted, so equal ones belong to the same user.
+fn is_partly_restored(existing: &UserInfo, wanted: &UserInfo) -> bool {
+    existing.hash == wanted.hash
+        && existing.tokens.len().is_multiple_of(TOKENS_PER_COMMAND)
+        && wanted.tokens.starts_with(&existing.tokens)
 }
 
 fn differences(existing: &RetentionPolicyInfo, wanted: &Policy) -> Vec<String> {
