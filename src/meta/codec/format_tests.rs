@@ -227,6 +227,14 @@ fn tokens_append_grants_and_series_limits_are_tagged_fields() {
 }
 
 #[test]
+fn omitted_tagged_fields_are_detected() {
+    for (format, level, expected) in [(0, 0, true), (4, 5, true), (4, 6, true), (5, 5, true), (5, 6, false)] {
+        assert_eq!(omits_tagged_fields(&tagged_meta(), format, level), expected, "{format} {level}");
+        assert!(!omits_tagged_fields(&full_meta(), format, level));
+    }
+}
+
+#[test]
 fn repeated_or_ownerless_tagged_fields_are_rejected() {
     let (legacy, empty) = (encode_format_4(&tagged_meta()), encode_format_4(&ClusterMeta::default()));
     for field in tagged_fields() {

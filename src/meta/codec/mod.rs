@@ -55,6 +55,12 @@ pub fn encode_meta_for(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
     encode_for::<TaggedFields>(meta, format, level)
 }
 
+/// Returns whether [`encode_meta_for`] leaves out tokens, `APPEND` grants or series limits.
+pub fn omits_tagged_fields(meta: &ClusterMeta, format: u32, level: u32) -> bool {
+    let level = if format < FORMAT_WITH_TAGS.into() { 0 } else { level };
+    level < FEATURE_LEVEL && TaggedFields::of(meta, level) != TaggedFields::of(meta, FEATURE_LEVEL)
+}
+
 /// Encodes the metadata of a backup, in the oldest format that holds what a restore uses.
 pub fn encode_backup_meta(meta: &ClusterMeta) -> Vec<u8> {
     encode_backup::<TaggedFields>(meta, FEATURE_LEVEL)

@@ -43,8 +43,8 @@ pub(crate) struct Http {
     pub(super) credentials: Rc<Credentials>,
     pub request_tracker: RequestTracker,
     pub(super) reject_watch: RejectWatch,
-    /// Limits the warnings about subscription loops, by database.
-    pub(super) loop_log_limiter: LogRateLimiter,
+    /// Limits the warnings about outdated tools, and about subscription loops by database.
+    pub(super) log_limiter: LogRateLimiter,
     pub(super) writer: Rc<Writer<WriteBackend>>,
     pub(super) executor: Executor,
     /// Wall-clock time of startup, in nanoseconds.
@@ -68,7 +68,7 @@ impl Http {
             throttle: Throttle::new(&config.http, cores.count()),
             request_tracker: RequestTracker::default(),
             reject_watch: RejectWatch::default(),
-            loop_log_limiter: LogRateLimiter::default(),
+            log_limiter: LogRateLimiter::default(),
             started_ns: cores.runtime().wall_ns(),
             spills: Rc::new(spills),
             cores,

@@ -32,7 +32,7 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
-use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for};
+use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for, omits_tagged_fields};
 use tidemark_meta::{Command, Feature, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
@@ -99,13 +99,7 @@ impl Http {
         self.authorize_admin(head).await?;
         let is_get = head.parts.method == Method::GET;
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
-            "catalogue" if is_get => {
-                self.cores.catch_up().await;
-                let format = version_parameter(head, "format")?;
-                // Release 992af534 takes any value for its own level.
-                let level = version_parameter(head, "level").unwrap_or(Feature::CatchUps.level());
-                encode_meta_for(&self.cores.view().current(), format, level)
-            }
+            "catalogue" if is_get => self.encode_metadata(head).await?,
             "catalogue" => {
                 let (body, _memory) = self.read_transfer_body("catalogue", head, body).await?;
                 self.apply_meta_command(head, &body).await?
@@ -150,6 +144,25 @@ impl Http {
             }
         };
         Ok(reply::with_body(200, OCTET_STREAM, payload))
+    }
+
+    /// Returns the metadata in the form that the client reads.
+    async fn encode_metadata(&self, head: &Head) -> Result<Vec<u8>> {
+        self.cores.catch_up().await;
+        let format = version_parameter(head, "format")?;
+        // Release 992af534 takes any value for its own level.
+        let level = version_parameter(head, "level").unwrap_or(Feature::CatchUps.level());
+        let meta = self.cores.view().current();
+        let (bytes, is_partial) =
+            (encode_meta_for(&meta, format, level), omits_tagged_fields(&meta, format, level));
+        if is_partial && self.log_limiter.try_acquire("/move", self.cores.runtime().wall_ns()) {
+            tracing::warn!(
+                address = %head.peer,
+                "an earlier tidemarkd has read the metadata, and its backups lack tokens, APPEND grants and \
+                 series limits; upgrade it"
+            );
+        }
+        Ok(bytes)
     }
 
     async fn apply_meta_command(&self, head: &Head, body: &[u8]) -> Result<Vec<u8>> {

@@ -204,7 +204,7 @@ impl Http {
     ) -> HttpResult {
         // Read the body, so that the connection can be reused.
         self.read_body(head, body).await?;
-        if self.loop_log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {
+        if self.log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {
             tracing::warn!(
                 database = target.database,
                 retention_policy = target.retention_policy,
