@@ -30,7 +30,7 @@ pub(crate) fn hash(secret: &str) -> TokenHash {
 
 /// Logs in with a token at the time `now`. Returns `None` if `secret` may be another kind of credential.
 pub(crate) fn check(meta: &ClusterMeta, secret: &str, now: i64) -> Option<Result<Caller, LoginError>> {
-    if secret.len() > SECRET_BYTES_MAX {
+    if secret.len() > SECRET_BYTES_MAX || (meta.users.token_count() == 0 && !is_token_secret(secret)) {
         return None;
     }
     let Some((user, token)) = meta.users.by_token(&hash(secret)) else {
@@ -72,6 +72,8 @@ mod tests {
         assert_eq!(cause(&secret, 10), Some(Some(AuthError::Expired)));
         assert_eq!(cause(&other, 9), Some(Some(AuthError::InvalidCredentials)));
         assert_eq!(cause("a password", 9), None);
+        let without_tokens = |secret: &str| check(&ClusterMeta::default(), secret, 0).map(|it| it.is_ok());
+        assert_eq!((without_tokens(&secret), without_tokens("a password")), (Some(false), None));
     }
 
     #[test]
