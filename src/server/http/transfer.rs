@@ -2,7 +2,7 @@
 //! and response bodies use the binary codec.
 //!
 //! ```text
-//! GET  `catalogue`?format=&level=                       returns the cluster metadata
+//! GET  `catalogue`?format=&level=&users=                returns the cluster metadata
 //! POST `catalogue`                                      applies a metadata command, returns any new ID
 //! GET  expiry                                           returns the time by which data expires
 //! GET  room                                             returns the free disk space in bytes
@@ -21,9 +21,10 @@
 //! file. `import` is the ID under which all owners record the import, and that request's body is the position
 //! that the previous owner returned, if any. `format` is the newest metadata format that the client reads.
 //! `level` is its feature level. Release b23b4cde sends no `level`, and reads level 4. Earlier releases send
-//! neither `import` nor `format`, and read format 3.
+//! neither `import` nor `format`, and read format 3. `users=0` leaves out the users and their tokens.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
@@ -33,7 +34,7 @@ use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
 use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for, omits_tagged_fields};
-use tidemark_meta::{Command, Feature, MetaError};
+use tidemark_meta::{Command, Feature, MetaError, Users};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
 use super::audit::describe_command;
@@ -56,6 +57,12 @@ const DECODED_BYTES_PER_BYTE: u64 = 48;
 
 /// The memory of a decoded field definition and of its copy in the response, without their names.
 const FIELD_BYTES: u64 = 192;
+
+/// Up to this many tokens are encoded on the core, at two allocations each.
+const INLINE_TOKENS_MAX: u64 = 200;
+
+/// The memory to encode a token with a name of ordinary length: its message, and three encoded copies.
+const ENCODING_BYTES_PER_TOKEN: u64 = 512;
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -152,9 +159,22 @@ impl Http {
         let format = version_parameter(head, "format")?;
         // Release 992af534 takes any value for its own level.
         let level = version_parameter(head, "level").unwrap_or(Feature::CatchUps.level());
-        let meta = self.cores.view().current();
-        let (bytes, is_partial) =
-            (encode_meta_for(&meta, format, level), omits_tagged_fields(&meta, format, level));
+        let mut meta = self.cores.view().current();
+        if head.parameters.get("users") == "0" {
+            Arc::make_mut(&mut meta).users = Users::default();
+        }
+        let tokens = meta.users.token_count() as u64;
+        let encode =
+            move || (encode_meta_for(&meta, format, level), omits_tagged_fields(&meta, format, level));
+        let (bytes, is_partial) = if tokens <= INLINE_TOKENS_MAX {
+            encode()
+        } else {
+            // A small server must still be able to back up.
+            let needed = (tokens * ENCODING_BYTES_PER_TOKEN).min(self.pools.writes.limit() / 2);
+            let _memory = self.pools.writes.reserve(needed).await?;
+            let encoded = self.cores.runtime().offload(encode).await;
+            encoded.ok_or_else(|| ApiError::overload("too busy to encode the metadata; try again"))?
+        };
         if is_partial && self.log_limiter.try_acquire("/move", self.cores.runtime().wall_ns()) {
             tracing::warn!(
                 address = %head.peer,

@@ -89,7 +89,16 @@ impl AdminClient {
     }
 
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
-        let bytes = self.get("catalogue", &[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into())])?;
+        self.fetch_metadata(&[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into())])
+    }
+
+    /// Like [`Self::metadata`], but may leave out the users, whose tokens can take megabytes.
+    pub(crate) fn metadata_without_users(&self) -> Result<ClusterMeta> {
+        self.fetch_metadata(&[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into()), ("users", 0)])
+    }
+
+    fn fetch_metadata(&self, parameters: &[(&str, u64)]) -> Result<ClusterMeta> {
+        let bytes = self.get("catalogue", parameters)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0).into())
     }
 

@@ -27,13 +27,13 @@ pub(crate) fn deliver(
     install: &mut Install<'_>,
 ) -> Vec<Result<()>> {
     // If this fails, so does the check below.
-    let current = target.metadata().ok().and_then(|meta| meta.live_group(group.id).cloned());
+    let current = target.metadata_without_users().ok().and_then(|meta| meta.live_group(group.id).cloned());
     let (mut group, mut results) = (current.as_deref().unwrap_or(group).clone(), vec![None; positions.len()]);
     for _ in 0..OWNER_SETS_MAX {
         for (position, result) in positions.iter().zip(&mut results) {
             result.get_or_insert_with(|| deliver_to_owners(target, &group, *position, install));
         }
-        let meta = match target.metadata() {
+        let meta = match target.metadata_without_users() {
             Ok(meta) => meta,
             Err(error) => {
                 return results.into_iter().flatten().map(|it| it.and(Err(error.clone()))).collect();

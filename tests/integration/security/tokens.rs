@@ -67,6 +67,19 @@ fn tokens_are_listed_and_survive_a_restart_and_a_rename() {
 }
 
 #[test]
+fn tools_can_read_the_metadata_without_users() {
+    let server = Server::start("");
+    server.root.create_token("pump7 FOR device");
+    let has_token = |users: &str| {
+        let path = ["/move/catalogue", "?format=5&level=6", users].concat();
+        let reply = server.root.request("GET", &path, "");
+        assert_eq!(reply.status, 200);
+        reply.body.contains("pump7")
+    };
+    assert!(has_token("") && !has_token("&users=0"));
+}
+
+#[test]
 fn row_limit_cuts_off_no_secret() {
     let server = Server::start("max-row-limit = 2");
     let creations = String::from_iter((0..3).map(|at| format!("; CREATE TOKEN t{at} FOR device")));
