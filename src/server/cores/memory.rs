@@ -3,15 +3,34 @@
 //! The store and the write requests fill up under ordinary load, and together equal the budget. Every other
 //! limit is overcommitted: it is reached only under one kind of overload or failure. If several
 //! coincide, [`tidemark_runtime::allocator::is_exhausted`] sheds requests.
+//!
+//! The [fixed costs](FIXED_BYTES_MAX) are outside the budget, so a server that does not have them loses
+//! nothing to them.
 
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::pool::PoolLimits;
 use tidemark_memory::Overdraft;
+use tidemark_meta::{TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenInfo};
 
 const MIB: u64 = 1 << 20;
 
 /// The size of each of a node's two log queues: about 10,000 lines. Logging starts before there is a budget.
 pub(crate) const LOG_QUEUE_BYTES: u64 = 4 * MIB;
+
+/// The extra room for audit lines in the queue of the server's log: about 3,000 lines.
+pub(crate) const AUDIT_HEADROOM_BYTES: u64 = LOG_QUEUE_BYTES / 4;
+
+/// The most that a token takes. 64 bytes cover its reference counts, and its entries in a list and an index.
+/// All cores and all versions of the metadata share one copy.
+const TOKEN_BYTES_MAX: u64 = (size_of::<TokenInfo>() + TOKEN_NAME_BYTES_MAX + 64) as u64;
+
+/// A core's usage counters for 10,000 active users, at about 200 bytes each with the table's spare room.
+/// Like the users themselves, they have no limit.
+const USAGE_COUNTER_BYTES: u64 = 2 * MIB;
+
+/// What a node with one core can hold outside all pools. Another core adds only its usage counters.
+pub(crate) const FIXED_BYTES_MAX: u64 =
+    2 * LOG_QUEUE_BYTES + AUDIT_HEADROOM_BYTES + TOKENS_MAX as u64 * TOKEN_BYTES_MAX + USAGE_COUNTER_BYTES;
 
 /// The memory limits of one core, in bytes unless noted.
 #[derive(Debug, Clone, Copy)]

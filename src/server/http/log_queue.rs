@@ -5,10 +5,7 @@ use std::sync::LazyLock;
 
 use tidemark_runtime::SharedAtomics;
 
-use crate::cores::memory::LOG_QUEUE_BYTES;
-
-/// A flood of other lines leaves this much for the audit log: about 3,000 lines.
-const AUDIT_HEADROOM_BYTES: u64 = LOG_QUEUE_BYTES / 4;
+use crate::cores::memory::{AUDIT_HEADROOM_BYTES, LOG_QUEUE_BYTES};
 
 /// Like the logger, this counter belongs to the process.
 static LOST_AUDIT_LINES: LazyLock<SharedAtomics> = LazyLock::new(|| SharedAtomics::new(1));

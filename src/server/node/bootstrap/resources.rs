@@ -13,9 +13,13 @@ use tidemark_runtime::{ErrorContext, PlainError};
 
 use super::io_backend::IoBackend;
 use super::wal_link::{claim_wal, link_wal, wal_ids};
+use crate::cores::memory::FIXED_BYTES_MAX;
 
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
 pub(crate) const CORE_BYTES_MIN: u64 = 64 << 20;
+
+// Requests are shed at 1.5 times the budget. The fixed costs alone must not take the smallest server there.
+const _: () = assert!(FIXED_BYTES_MAX < CORE_BYTES_MIN / 2);
 
 /// Lower bound on `Resources::files_open_max`, even if the process has few file descriptors.
 const FILES_OPEN_MIN: usize = 8;
