@@ -87,7 +87,7 @@ fn each_changing_route_has_one_line() {
         (root, "DELETE /api/v2/buckets/db/x", "", "failed root DELETE /api/v2/buckets/db/x"),
         (root, "POST /cluster/rebalance?action=pause", "", "ok root POST /cluster/rebalance?action=pause"),
         (root, "POST /data/process_continuous_queries", "", "ok root POST /data/process_continuous_queries"),
-        (root, "POST /move/catalogue", "", "failed root POST /move/catalogue"),
+        (root, concat!("POST ", "/move/catalogue"), "", concat!("failed root POST ", "/move/catalogue")),
         (root, "POST /query?readonly=true&q=DROP+DATABASE+db", "", "denied root DROP DATABASE db"),
         (device, "POST /api/v2/delete?bucket=db", range, "denied device POST /api/v2/delete?bucket=db"),
         (device, "POST /move/file?offset=0", "", "denied device POST /move/file?offset=0"),
@@ -98,6 +98,17 @@ fn each_changing_route_has_one_line() {
         let lines = summaries(&audited(&server, || _ = session.request(method, path, body)));
         assert_eq!(lines.len(), usize::from(!expected.is_empty()), "{request}: {lines:?}");
         assert!(lines.iter().all(|line| line.starts_with(expected)), "{request}: {lines:?}");
+    }
+}
+
+#[test]
+fn refused_bucket_request_names_its_bucket() {
+    let server = Server::start(JSON_LOG);
+    let device = server.with_token("device");
+    for method in ["DELETE", "PATCH"] {
+        let lines = audited(&server, || _ = device.request(method, "/api/v2/buckets/db%2Fautogen", ""));
+        assert_eq!(summaries(&lines), [format!("denied device {method} /api/v2/buckets/db/autogen")]);
+        assert_eq!(lines[0]["database"], "db");
     }
 }
 
@@ -123,6 +134,17 @@ fn failed_logins_are_logged_once_and_name_only_existing_users() {
     assert_eq!(summaries(&lines), expected);
     assert_eq!(json!([lines[2]["token"], lines[2]["error"]]), json!(["old", "token is expired"]));
     assert!(!server.node.log().contains("hunter2"));
+}
+
+#[test]
+fn failed_login_is_logged_although_its_form_is_refused() {
+    let server = Server::start(JSON_LOG);
+    let headers =
+        [("Authorization", "Token root:wrong"), ("Content-Type", "application/x-www-form-urlencoded")];
+    let form = "a=1&".repeat(20_000);
+    let send = || server.node.client().request("POST", "/query", &headers, form.as_bytes()).status;
+    let lines = audited(&server, || assert_eq!(send(), 400));
+    assert_eq!(summaries(&lines), ["login_failed root POST /query"]);
 }
 
 #[test]

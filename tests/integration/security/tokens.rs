@@ -67,6 +67,27 @@ fn tokens_are_listed_and_survive_a_restart_and_a_rename() {
 }
 
 #[test]
+fn tools_can_read_the_metadata_without_users() {
+    let server = Server::start("");
+    server.root.create_token("pump7 FOR device");
+    let has_token = |users: &str| {
+        let path = ["/move/catalogue", "?format=5&level=6", users].concat();
+        let reply = server.root.request("GET", &path, "");
+        assert_eq!(reply.status, 200);
+        reply.body.contains("pump7")
+    };
+    assert!(has_token("") && !has_token("&users=0"));
+}
+
+#[test]
+fn row_limit_cuts_off_no_secret() {
+    let server = Server::start("max-row-limit = 2");
+    let creations = String::from_iter((0..3).map(|at| format!("; CREATE TOKEN t{at} FOR device")));
+    let body = server.root.query(&format!("SHOW DATABASES{creations}")).body;
+    assert_eq!(body.matches("tmk_").count(), 3, "{body}");
+}
+
+#[test]
 fn expired_token_is_refused_but_stays_listed() {
     let server = Server::start("");
     let token = server.root.create_token("t FOR device WITH DURATION 5s");
@@ -110,6 +131,24 @@ fn creating_and_dropping_a_token_takes_effect_on_every_node_at_once() {
     }
     let usage = root.rows("SHOW USER USAGE");
     assert_eq!(json!([usage[0][0], usage[0][1]]), json!(["root", 5]), "the other node's points count");
+}
+
+#[test]
+fn changes_refuse_the_secret_of_a_token_except_as_a_password() {
+    let server = Server::start("");
+    let token = server.root.create_token("t FOR writer");
+    let changes = [
+        "CREATE DATABASE x@0",
+        "CREATE USER @ WITH PASSWORD 'p'",
+        "CREATE CONTINUOUS QUERY q ON db BEGIN SELECT max(v) INTO @ FROM m GROUP BY time(1h) END",
+        "DELETE FROM m WHERE a = '@'",
+    ];
+    for change in changes {
+        let body = server.root.query(&change.replace('@', &token)).body;
+        assert!(body.contains("contains the secret of a token"), "{change}: {body}");
+        server.root.rows(&change.replace('@', &format!("tmk_{}", "0".repeat(48))));
+    }
+    server.root.rows(&format!("SET PASSWORD FOR reader = '{token}'"));
 }
 
 #[test]
