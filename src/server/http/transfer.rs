@@ -33,7 +33,7 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
-use tidemark_meta::codec::{UNKNOWN_COMMAND, decode_command, encode_meta_for, omits_tagged_fields};
+use tidemark_meta::codec::{FORMAT, UNKNOWN_COMMAND, decode_command, encode_meta_for, omits_tagged_fields};
 use tidemark_meta::{Command, Feature, MetaError, Users};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
@@ -175,7 +175,9 @@ impl Http {
             let encoded = self.cores.runtime().offload(encode).await;
             encoded.ok_or_else(|| ApiError::overload("too busy to encode the metadata; try again"))?
         };
-        if is_partial && self.log_limiter.try_acquire("/move", self.cores.runtime().wall_ns()) {
+        // The current tools omit the level only if they need none of those fields.
+        let is_probe = format >= u32::from(FORMAT) && head.parameters.find("level").is_none();
+        if is_partial && !is_probe && self.log_limiter.try_acquire("/move", self.cores.runtime().wall_ns()) {
             tracing::warn!(
                 address = %head.peer,
                 "an earlier tidemarkd has read the metadata, and its backups lack tokens, APPEND grants and \

@@ -104,7 +104,7 @@ impl AdminClient {
 
     /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
     pub(crate) fn is_previous_release(&self) -> Result<bool> {
-        let bytes = self.get("catalogue", &[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into())])?;
+        let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
         Ok(bytes.first().is_none_or(|format| *format < FORMAT_WITHOUT_TAGS))
     }
 
