@@ -5,7 +5,7 @@ The input has a row per point, and is not yet limited to the time range. The out
 """
 
 from .model import ALL_TIME, COUNTERS, DAY, SCHEDULED, Call, Expr, Query
-from .oracle import Oracle, part_sql, resolution
+from .oracle import Oracle, has_period, part_sql, resolution
 
 # A last point that is further in the future is a forecast.
 CLOCK_SKEW = 300 * 10**9
@@ -149,7 +149,8 @@ class Aggregation:
             (SELECT {stored}, t, {call.argument.sql} AS v, {chosen} AS chosen FROM ({self.source}))
             WHERE v IS NOT NULL WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
         if call.function == "integral":
-            return self.integral(number, call)
+            is_scheduled = any(map(has_period, self.query.schedule))
+            return self.integral(number, call) if is_scheduled else self.thinned_integral(number, call)
         if call.function.startswith("time_weighted"):
             return self.time_weighted(number, call, points)
         steps = f"sum(CASE WHEN old_v - v > {call.tolerance} THEN v ELSE v - old_v END) FILTER (chosen)"
@@ -160,7 +161,7 @@ class Aggregation:
             SELECT {self.keys}, lo AS t, sum(total) a{number} FROM (
                 SELECT {stored}, lo, {total} total
                 FROM (SELECT *, lag(v) OVER w old_v, lag(t) OVER w old_t FROM {points})
-                {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
+                {self.in_window} AND old_t IS NOT NULL AND chosen IS NOT NULL GROUP BY ALL)
             WHERE total IS NOT NULL GROUP BY ALL"""
 
     def slots(self) -> str:
@@ -188,6 +189,22 @@ class Aggregation:
                     FROM ({lines}) JOIN {self.windows} ON t < hi AND next_t > lo)
                 JOIN ({self.slots()}) ON slot_lo < part_hi AND slot_hi > part_lo)
             GROUP BY ALL"""
+
+    def thinned_integral(self, number: int, call: Call) -> str:
+        """As in InfluxDB, a line is cut only where its first window ends, and the rest counts in its last."""
+        points = f"SELECT {self.keys}, t, ({call.argument.sql})::DOUBLE AS v FROM ({self.source})"
+        cut = "least(hi, next_t)"
+        before = f"(v + (next_v - v) * ({cut} - t) / 2 / (next_t - t)) * ({cut} - t)"
+        after = "(v + (old_v - v) * (t - old_hi) / 2 / (t - old_t)) * (t - old_hi)"
+        return f"""
+            SELECT {self.keys}, lo AS t, fsum(area) / {call.parameter}e9 a{number} FROM (
+                SELECT *, lead(t) OVER w next_t, lead(v) OVER w next_v,
+                    lag(t) OVER w old_t, lag(v) OVER w old_v, lag(hi) OVER w old_hi,
+                    CASE WHEN next_t IS NULL THEN 0 ELSE {before} END
+                    + CASE WHEN old_hi < t THEN {after} ELSE 0 END AS area
+                FROM ({points}) {self.in_window} AND v IS NOT NULL
+                WINDOW w AS (PARTITION BY {self.keys} ORDER BY t))
+            GROUP BY {self.keys}, lo HAVING bool_or(next_t IS NOT NULL OR t != lo OR area != 0)"""
 
     def time_weighted(self, number: int, call: Call, points: str) -> str:
         query = self.query

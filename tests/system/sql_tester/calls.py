@@ -97,6 +97,9 @@ def step_condition(expressions: Expressions, query: Query, fields: list[Expr], t
     held = [replace(f, sql=re.sub(rf"\b{f.fields[0]}\b", f"held_{f.fields[0]}", f.sql)) for f in fields]
     parts = [date_part(part, query.zone) for part in ("hour", "dow", "month")]
     operands = random.choice([held, held, held + tags, held + parts, parts])
+    numbers = [o for o in operands if o.numeric and not o.huge and o.precision != Precision.APPROXIMATE]
+    if numbers and random.random() < 0.2:
+        return expressions.some_quotient(numbers + [n for n in numbers if n.kind == "integer"] * 2)
     return expressions.condition(random.choice(operands), operands)
 
 
@@ -117,6 +120,9 @@ def add_call(random: Random, query: Query, function: str, argument: Expr, steps:
         suffix += f", {tolerance}" if suffix or function == "increase" else f", 1s, {tolerance}"
     if steps:
         suffix += f", {steps.influxql}"
+    if function == "time_weighted_sum" and re.fullmatch("CASE(?!.* ELSE ).*", argument.influxql):
+        # ELSE 0 is implied. The SQL may have another CASE around this one.
+        argument = replace(argument, sql=argument.sql.replace(" END", " ELSE 0 END", 1))
     call = Call(function, argument, parameter, age, tolerance, steps)
     if call not in query.calls:
         query.calls.append(call)

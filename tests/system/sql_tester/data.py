@@ -30,8 +30,9 @@ CLOCK_CHANGES = {
     1_679_799_600 * 10**9: "America/Asuncion", 1_696_132_800 * 10**9: "America/Asuncion",
 }
 MEASUREMENTS = ["power", "flow", "net"]
-# Only joins read this measurement, which lacks the tag `host`. The others have both tags in every shard.
-HOSTLESS = "price"
+# Only joins read these measurements, which each lack a tag. The others have both tags in every shard.
+HOSTLESS, SITELESS = "price", "stock"
+MISSING_TAGS = {HOSTLESS: ["host", "rack", "state_tag"], SITELESS: ["site"]}
 TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
 # Hosts that replace each other.
 PODS = [f"pod{number}" for number in range(8)]
@@ -87,17 +88,16 @@ def choose_fields(random: Random, time: int) -> list[str]:
 def generate(random: Random, boundaries: list[int]) -> tuple[str, str]:
     """Returns the same points as line protocol, and as SQL that creates the table `points`."""
     lines, rows = [], []
-    for name in [*MEASUREMENTS, HOSTLESS]:
+    for name in [*MEASUREMENTS, *MISSING_TAGS]:
         series = random.sample([(host, site) for host in TAGS["host"] for site in TAGS["site"]], 6)
         counters: Counter[tuple[str, str]] = Counter()
         times = sorted({timestamp(random, boundaries) for _ in range(PAST_POINTS)})
         times += sorted(random.sample(range(FUTURE, FUTURE_END, HOUR), FUTURE_POINTS))
         for time, quarters in zip(times, random.sample(range(-100, 400), len(times)), strict=True):
             key = (PODS[0], "east") if time == times[0] else choose_series(random, series, time)
-            if name == HOSTLESS:
-                key = ("", key[1])
-            elif time in (times[-FUTURE_POINTS], times[-1]):
+            if time in (times[-FUTURE_POINTS], times[-1]):
                 key = ("a", "east")
+            key = ("" if name == HOSTLESS else key[0], "" if name == SITELESS else key[1])
             counter = counters[key] = random.randrange(20) + (counters[key] if random.random() < 0.85 else 0)
             values = {
                 "f": quarters / 4, "i": random.randint(-3, 9), "c": counter, "d": counter / 4,

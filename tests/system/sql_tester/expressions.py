@@ -130,11 +130,17 @@ class Expressions:
             return combine(f"({{}} {self.random.choice('+-*')} {{}})", [left, right], kind)
         return quotient(left, right)
 
+    def some_quotient(self, numbers: list[Expr]) -> Expr:
+        """Returns a comparison of a quotient. The numbers must be neither huge nor approximate."""
+        constant = self.random.choice(["2", "4"])
+        divisor = self.random.choice([self.random.choice(numbers), Expr(constant, constant, "integer")])
+        return self.quotient_comparison(self.random.choice(numbers), divisor)
+
     def quotient_comparison(self, left: Expr, right: Expr) -> Expr:
-        """Returns a term of WHERE, in which only = and != between integers divide as integers."""
+        """Returns a condition on points, which truncates only if it has integers and a constant divisor."""
         operator = self.random.choice(["=", "!=", "IN", "<", "<=", ">", ">="])
         bound = self.random.choice(["0", "1", "2", "-1", "0.5", "1.0", "1.5"])
         value = quotient(left, right)
-        if operator in ("=", "!=", "IN") and left.kind == right.kind == "integer" and "." not in bound:
+        if left.kind == "integer" and right.influxql.isdigit() and "." not in bound:
             value = replace(value, sql=f"trunc({value.sql})")
         return combine(f"{{}} {operator} {f'({bound})' if operator == 'IN' else bound}", [value])

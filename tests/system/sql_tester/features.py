@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from . import data
 from .influxql import has_expression_argument, uses
+from .joins import lacking_tags
 from .model import COUNTERS, HOUR, Query, Row
 
 PATTERNS = {
@@ -41,7 +42,10 @@ PROPERTIES: dict[str, Callable[[Query], object]] = {
     "start inside a window": lambda level: level.window and level.bounds[0] % (HOUR // 4),
     "end in the future": lambda level: level.time_range and level.time_range[1] > data.FUTURE,
     "counter with date_part": lambda level: level.schedule and level.calls_any(COUNTERS),
-    "join with a lacking tag": lambda level: level.repeats_hostless,
+    "join with a lacking tag": lambda level: lacking_tags(level, [f"a{n}" for n in range(len(level.calls))]),
+    "join that never matches": lambda level: (
+        {*data.MISSING_TAGS} == {*level.measurements} and {*data.TAGS} <= {*level.tags}
+    ),
     "tolerance": lambda level: any(call.tolerance for call in level.calls),
     "step condition": lambda level: any(call.condition for call in level.calls),
     "quotient in WHERE": lambda level: any(" / " in term.influxql for term in level.where),

@@ -10,6 +10,7 @@ from .calls import AGES, add_call, transform
 from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived, add_lag
 from .expressions import combine, date_part, group_tag, square_root, tag
 from .influxql import uses, uses_extension
+from .joins import with_repetition
 from .model import (
     ALL_TIME,
     COUNTERS,
@@ -87,6 +88,10 @@ def source_tags(query: Query) -> list[Expr]:
     if query.subquery:
         return [tag(name) for name in query.subquery.tags]
     return [tag(name) for name in data.TAGS if name not in query.computed] * 3 + RARE_TAGS
+
+
+def common_tags(tags: list[Expr], measurements: list[str]) -> list[Expr]:
+    return [t for t in tags if not any(t.sql in data.MISSING_TAGS.get(name, []) for name in measurements)]
 
 
 def outer_queries(query: Query) -> list[Query]:
@@ -202,6 +207,9 @@ class Generator:
             if query.join and self.chance(0.5):
                 query.measurements[self.random.randrange(2)] = data.HOSTLESS
                 query.tags = sorted({*query.tags, "host"}) if self.chance(0.7) else query.tags
+            if query.join and self.chance(0.25):
+                query.measurements[query.measurements[0] == data.HOSTLESS] = data.SITELESS
+                query.tags = sorted({*query.tags, "site"}) if self.chance(0.7) else query.tags
 
     def choose_computed_tags(self, query: Query) -> None:
         if not query.aggregated and any(inner.aggregated for inner in query.levels):
@@ -260,7 +268,7 @@ class Generator:
         fields = source_fields(query)
         tags = source_tags(query)
         # A condition on a tag that one measurement lacks is an error, unless it names another.
-        shared = [t for t in tags if t.sql == "site"] if data.HOSTLESS in query.measurements else tags
+        shared = common_tags(tags, query.measurements)
         operands = [*fields, *shared * 2]
         numbers = [f for f in fields if f.numeric and not f.huge and f.precision != Precision.APPROXIMATE]
         numbers += [number for number in numbers if number.kind == "integer"] * 2
@@ -274,13 +282,11 @@ class Generator:
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
                 name = self.random.choice(query.measurements)
-                own = fields + (shared if name == data.HOSTLESS else tags)
+                own = fields + common_tags(tags, [name])
                 term = self.expressions.comparison(qualify(self.random.choice(own), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             elif numbers and self.chance(0.15):
-                left = self.random.choice(numbers)
-                right = self.random.choice([*numbers, Expr("2", "2", "integer"), Expr("4", "4", "integer")])
-                query.where.append(self.expressions.quotient_comparison(left, right))
+                query.where.append(self.expressions.some_quotient(numbers))
                 query.needs_extension = True
             else:
                 operand = self.random.choice(operands)
@@ -302,7 +308,7 @@ class Generator:
             query.needs_extension = True
         if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
             name = "case"
-        query.columns[name] = column
+        query.columns[name] = with_repetition(query, column)
 
     def derive(self, query: Query, value: Expr, values: list[Expr], others: list[Expr]) -> Expr:
         """Returns `value`, or an expression that uses it."""
@@ -438,6 +444,7 @@ class Generator:
             first = self.call(query) if hidden else self.random.choice(operands + results)
             if lags and first not in operands and self.advanced(0.25):
                 first = self.lag(query, first)
+            first = first if first in operands else with_repetition(query, first)
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
                 query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])
@@ -498,6 +505,7 @@ class Generator:
                 if self.chance(0.15):
                     key = derivations.formula(key)
             if key.precision != Precision.APPROXIMATE:
+                key = key if key.is_of_rows else with_repetition(ranking, key)
                 ranking.order.append((key, self.random.choice(DIRECTIONS)))
         query.ranking = ranking if ranking.order else None
 

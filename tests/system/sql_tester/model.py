@@ -14,7 +14,7 @@ Range = tuple[int, int]
 ALL_TIME = (0, 2**62)
 STEP_FUNCTIONS = ["increase", "rate"]
 COUNTERS = [*STEP_FUNCTIONS, "time_weighted_mean", "time_weighted_sum"]
-# The generator uses `integral` only with a schedule. Without one, InfluxDB is the oracle.
+# The generator uses `integral` only with date parts in WHERE. Without them, InfluxDB is the oracle.
 SCHEDULED = [*COUNTERS, "integral"]
 # The constant fills.
 NUMBERS = ["0", "-7"]
@@ -60,6 +60,8 @@ class Call:
     tolerance: float = 0
     # Selects steps. In its SQL, `held_x` is the latest value of the field `x` before the row.
     condition: Expr | None = None
+    # Whether the result applies to all values of a tag that the measurement lacks.
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True)
@@ -100,8 +102,6 @@ class Query:
     extended: bool = False
     groups_by_wildcard: bool = False
     join: bool = False
-    # Set by `sql.translate`: whether the results of `data.HOSTLESS` apply to every host.
-    repeats_hostless: bool = False
     into: str = ""
     time_range: Range | None = None
     # An expression for the start of the time range, if it is not written as a number.

@@ -49,7 +49,8 @@ CREATE MACRO hour_start(t, z) AS list_max(list_filter(
 CREATE MACRO parse_number(s) AS TRY_CAST(
     regexp_replace(regexp_replace(regexp_extract(lower(trim(s)), '^([-+0-9.e]+|t|true|f|false)$'),
         '^t.*', '1'), '^f.*', '0') AS DOUBLE);
-CREATE MACRO format_float(x) AS regexp_replace((x::DOUBLE + 0)::VARCHAR, '[.]0$', '');
+CREATE MACRO format_float(x) AS list_transform([(x::DOUBLE + 0)::VARCHAR], lambda s: CASE
+    WHEN s LIKE '%e+%' THEN s::DECIMAL(38, 0)::VARCHAR ELSE regexp_replace(s, '[.]0$', '') END)[1];
 """
 
 
@@ -66,6 +67,11 @@ def resolution(schedule: list[Expr]) -> int:
     """Returns the length of the time slots within which a schedule cannot change."""
     parts = [part for term in schedule for part in re.findall(r"date_part\('(\w+)'", term.influxql)]
     return min(RESOLUTIONS.get(part, HOUR // 4) for part in parts)
+
+
+def has_period(term: Expr) -> bool:
+    """Returns whether a term tests a date part of an hour or longer."""
+    return any(part not in RESOLUTIONS for part in re.findall(r"date_part\('(\w+)'", term.influxql))
 
 
 class Oracle:

@@ -10,45 +10,19 @@ from dataclasses import dataclass, replace
 
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
-from .data import FIRST_POD_SHARDS_END, HOSTLESS
 from .inheritance import over_range, widened
+from .joins import is_total, lacking_tags
 from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
 
 
-def references(query: Query, expressions: list[Expr], prefix: str, repeating: bool = False) -> list[int]:
+def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
     """Returns the numbers of the columns `aN` or `dN` that expressions use, directly or in a total."""
     text = " ".join(expression.sql for expression in expressions)
     for number, derived in reversed(list(enumerate(query.derived))):
         if derived.function == "total" and re.search(rf"\bd{number}\b", text):
-            text += "" if repeating and is_repeated(query, derived.value) else " " + derived.value.sql
+            text += " " + derived.value.sql
     return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
-
-
-def measurements(query: Query, expression: Expr, in_totals: bool = True) -> set[str]:
-    """Returns the measurements that an expression reads. `in_totals` includes a total of only one."""
-    names = set()
-    for prefix, number in re.findall(r"\b([adl])(\d+)\b", expression.sql):
-        if prefix == "a":
-            names |= {m for m in query.measurements if f"{m}." in query.calls[int(number)].argument.influxql}
-        else:
-            value = query.lags[int(number)] if prefix == "l" else query.derived[int(number)].value
-            if in_totals or not is_total(query, prefix + number) or len(measurements(query, value)) > 1:
-                names |= measurements(query, value, in_totals)
-    return names
-
-
-def lacking_tags(query: Query) -> list[str]:
-    """Returns the grouped tags that `HOSTLESS` lacks, or that are computed only from such tags."""
-    values = {name: query.computed[name].sql if name in query.computed else name for name in query.tags}
-    # A tag counts only if another measurement has it in the shards that the query reads.
-    tags = "host|rack|state_tag" if query.read_range[0] < FIRST_POD_SHARDS_END else "host"
-    return [n for n, sql in values.items() if re.search(rf"\b({tags})\b", sql) and "site" not in sql]
-
-
-def is_repeated(query: Query, expression: Expr) -> bool:
-    """Returns whether an expression has one result for all hosts, because its measurement has none."""
-    return query.repeats_hostless and measurements(query, expression) == {HOSTLESS}
 
 
 def is_point_time(query: Query, column: str) -> bool:
@@ -79,10 +53,6 @@ def merged(query: Query, parts: list[str], values: list[str]) -> str:
     return f"SELECT {query.group}, {', '.join(values)} FROM ({union(parts)}) GROUP BY {query.group}"
 
 
-def is_total(query: Query, column: str) -> bool:
-    return column.startswith("d") and query.derived[int(column[1:])].function == "total"
-
-
 def with_total(rows: str, value: str, name: str) -> str:
     return f"SELECT *, sum(({value})::DOUBLE) OVER (PARTITION BY series, t) {name} FROM ({rows})"
 
@@ -99,34 +69,26 @@ class Results:
         return Aggregation(self.oracle, query, calls, self.source(query), self.now)
 
     def sql(self, query: Query, expressions: list[Expr]) -> str:
-        names = {name for expression in expressions for name in measurements(query, expression)}
-        repeats = query.repeats_hostless and HOSTLESS in names and len(names) > 1
-        return self.repeating(query, expressions) if repeats else self.joined(query, expressions)
-
-    def repeating(self, query: Query, expressions: list[Expr]) -> str:
-        """Like `joined`, but copies the results of the measurement without hosts to each host's series."""
-        columns = [f"{prefix}{n}" for prefix in "ad" for n in references(query, expressions, prefix, True)]
-        totals = {c: query.derived[int(c[1:])].value for c in columns if is_total(query, c)}
-        inputs = [Expr("", column) for column in columns if column not in totals]
-        repeated = [value for value in inputs if is_repeated(query, value)]
-        own = [self.joined(query, [value for value in inputs if value not in repeated])]
-        # Inside its own total, the measurement keeps its series.
-        apart = {column: value for column, value in totals.items() if is_repeated(query, value)}
-        for column, value in apart.items():
-            rows = self.joined(query, [value])
-            own.append(f"SELECT {query.group}, {value.sql} AS of_{column} FROM ({rows})")
+        """Copies the repeated results to each group that another result has."""
+        columns = [f"{prefix}{n}" for prefix in "ad" for n in references(query, expressions, prefix)]
+        inputs = [column for column in columns if not is_total(query, column)]
+        lacking = lacking_tags(query, inputs)
+        if not lacking:
+            return self.joined(query, expressions)
+        own = self.joined(query, [Expr("", column) for column in inputs if column not in lacking])
+        date_parts = [f"p{n}" for n in range(len(query.parts))]
         parts = ["FROM own"]
-        if repeated:
-            lacking = lacking_tags(query)
-            shared = ", ".join(["series", *(name for name in query.tags if name not in lacking)])
+        for tags in sorted(set(lacking.values())):
+            coarse = replace(query, tags=[name for name in query.tags if name not in tags])
+            rows = self.joined(coarse, [Expr("", column) for column in lacking if lacking[column] == tags])
             parts.append(f"""
-                FROM (SELECT * EXCLUDE ({', '.join(lacking)}) FROM ({self.joined(query, repeated)}))
-                JOIN (SELECT DISTINCT {query.keys} FROM own) USING ({shared})""")
-        values = [f"{filled(query, value.sql)} {value.sql}" for value in inputs]
-        values += [f"{filled(query, f'of_{column}')} of_{column}" for column in apart]
-        sql = f"WITH own AS MATERIALIZED ({union(own)}) {merged(query, parts, values)}"
-        for column, value in totals.items():
-            sql = with_total(sql, f"of_{column}" if column in apart else value.sql, column)
+                FROM ({rows}) JOIN (SELECT DISTINCT {', '.join([query.keys, *date_parts])} FROM own)
+                USING ({', '.join([coarse.keys, *date_parts])})""")
+        values = [f"{filled(query, column)} {column}" for column in inputs]
+        sql = f"WITH own AS MATERIALIZED ({own}) {merged(query, parts, values)}"
+        for column in columns:
+            if is_total(query, column):
+                sql = with_total(sql, query.derived[int(column[1:])].value.sql, column)
         return sql
 
     def joined(self, query: Query, expressions: list[Expr]) -> str:

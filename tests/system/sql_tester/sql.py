@@ -4,12 +4,12 @@ import re
 from dataclasses import replace
 
 from .aggregates import conjunction, selected
-from .data import COLUMNS, HOSTLESS
+from .data import COLUMNS, TAGS
 from .expressions import group_tag
 from .inheritance import over_range
 from .model import Expr, Query
 from .oracle import Oracle
-from .results import Results, is_repeated, lacking_tags, measurements
+from .results import Results
 from .scalars import cast
 
 EARLIER_ROWS = "ORDER BY t ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING"
@@ -20,6 +20,15 @@ def latest(value: str, series: str) -> str:
     return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {series} {EARLIER_ROWS})"
 
 
+def step_choice(query: Query, condition: Expr, series: str) -> str:
+    """Returns whether a step is selected. If not, it is null in a series that lacks a field or tag."""
+    in_range = "true" if query.subquery else f"t < {query.read_range[1]}"
+    present = [f"count({n}) FILTER ({in_range}) OVER (PARTITION BY {series}) > 0" for n in condition.fields]
+    tags = query.subquery.tags if query.subquery else [*TAGS, "rack", "state_tag"]
+    present += [f"{name} != ''" for name in tags if re.search(rf"\b{name}\b", condition.sql)]
+    return f"CASE WHEN {condition.sql} THEN true WHEN {' AND '.join(present) or 'true'} THEN false END"
+
+
 def with_chosen_steps(query: Query, rows: str, series: str) -> tuple[str, list[str]]:
     """Adds a column `chosenN` for each call with a condition. Returns the rows and these names."""
     conditions = {f"chosen{n}": call.condition for n, call in enumerate(query.calls) if call.condition}
@@ -27,7 +36,7 @@ def with_chosen_steps(query: Query, rows: str, series: str) -> tuple[str, list[s
         return rows, []
     fields = sorted({name for condition in conditions.values() for name in condition.fields})
     held = "".join(f", {latest(name, series)} held_{name}" for name in fields)
-    chosen = ", ".join(f"{condition.sql} AS {name}" for name, condition in conditions.items())
+    chosen = ", ".join(f"{step_choice(query, value, series)} AS {name}" for name, value in conditions.items())
     return f"(SELECT *, {chosen} FROM (SELECT *{held} FROM {rows}))", list(conditions)
 
 
@@ -62,13 +71,11 @@ def reads_points(query: Query, key: Expr) -> bool:
 def with_rank(oracle: Oracle, query: Query, ranking: Query, number: int, rows: str, now: int) -> str:
     """Adds a key of SORDER BY that reads points, as the column `rankN`."""
     ranking = replace(ranking, zone=query.zone, descending=query.descending, extended=True)
-    ranking.repeats_hostless = query.repeats_hostless
     ranking = over_range(oracle, ranking, query.result_range)
     key, _ = ranking.order[number]
-    tags = [name for name in query.tags if name not in lacking_tags(query) or not is_repeated(ranking, key)]
-    keys = ", ".join(["series", *tags])
-    ranks = f"SELECT {keys}, {key.sql} AS rank{number} FROM ({results(oracle, now).sql(ranking, [key])})"
-    return f"FROM ({rows}) LEFT JOIN ({ranks}) USING ({keys})"
+    values = results(oracle, now).sql(ranking, [key])
+    ranks = f"SELECT {query.keys}, {key.sql} AS rank{number} FROM ({values})"
+    return f"FROM ({rows}) LEFT JOIN ({ranks}) USING ({query.keys})"
 
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
@@ -98,11 +105,6 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
 
 
 def translate(oracle: Oracle, query: Query, now: int) -> str:
-    if HOSTLESS in query.measurements and lacking_tags(query):
-        outputs = [(query, value) for value in [*query.columns.values(), *filter(None, [query.having])]]
-        if ranking := query.ranking:
-            outputs += [(ranking, key) for key, _ in ranking.order if reads_points(query, key)]
-        query.repeats_hostless = any(len(measurements(*output, in_totals=False)) > 1 for output in outputs)
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
