@@ -190,13 +190,34 @@ impl<B: Backend> Writer<B> {
         let (mut policy, mut gate) = self.policy_and_gate(request)?;
         gate.take_if(|_| matches!(body, Body::Results(_)));
         if let Some(outdated) = gate.take_if(|gate| gate.may_defer()) {
-            Box::pin(self.backend.wait_for_known_series(outdated.database())).await;
-            (policy, gate) = self.policy_and_gate(request)?;
+            (policy, gate) = Box::pin(self.settle_gate(request, body, policy, outdated)).await?;
         }
         let mut work = Workspace::new(&self.buffers, request, body);
         work.router.begin(policy, self.backend.now_at(request.now));
         work.router.gate = gate;
         Ok(work)
+    }
+
+    /// Returns a policy and a gate that defers no point of `body`, after a short wait if necessary. It fails
+    /// before anything is stored, so that a retry duplicates no points.
+    async fn settle_gate(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        policy: Arc<RetentionPolicyInfo>,
+        gate: Box<SeriesGate>,
+    ) -> Result<(Arc<RetentionPolicyInfo>, Option<Box<SeriesGate>>), WriteError> {
+        if !self.observers().is_deferred(request, body, &gate).await {
+            return Ok((policy, Some(gate)));
+        }
+        self.backend.wait_for_known_series(gate.database()).await;
+        let (policy, gate) = self.policy_and_gate(request)?;
+        if let Some(gate) = &gate
+            && self.observers().is_deferred(request, body, gate).await
+        {
+            return Err(gate.deferral());
+        }
+        Ok((policy, gate))
     }
 
     /// Routes the rest of the input, and sends the batches whenever the workspace asks for it. The rest is

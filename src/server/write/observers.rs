@@ -1,4 +1,5 @@
-//! Shows the points of a finished write to late-write tracking and to subscriptions.
+//! Shows the points of a finished write to late-write tracking and to subscriptions, and those of a new
+//! write to a series gate that may defer it.
 
 use std::cell::Cell;
 
@@ -8,6 +9,7 @@ use super::backend::Backend;
 use super::buffers::{BufferPool, WriteBuffers};
 use super::forward_path::ForwardPath;
 use super::router::Router;
+use super::series_gate::{Admitted, DeferralProbe, SeriesGate};
 use super::subscription_tap::{LineCollector, Lines};
 use super::workspace::{Body, Input};
 use super::{LateTracker, SubscriberQueues, WriteRequest};
@@ -47,9 +49,24 @@ impl<B: Backend> Observers<'_, B> {
                 published.set(published.get() + lines.bytes.len() as u64);
                 self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
             };
-            let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
-            Box::pin(self.reparse(request, body, collector, LineCollector::allocated_bytes)).await;
+            let (gate, bytes_max) = (router.gate.as_deref(), self.buffers.memory.limit());
+            let collector = || Admitted { gate, sink: LineCollector::new(bytes_max, &publish) };
+            Box::pin(self.reparse(request, body, collector, |it| it.sink.allocated_bytes())).await;
         }
+    }
+
+    /// Returns whether `gate` defers a point of `body`.
+    pub(super) async fn is_deferred(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        gate: &SeriesGate,
+    ) -> bool {
+        let is_found = &Cell::new(false);
+        if gate.may_defer() {
+            self.reparse(request, body, || DeferralProbe { gate, is_found }, |_| 0).await;
+        }
+        is_found.get()
     }
 
     /// Passes the points of `body` to a sink, which is replaced whenever memory is short.

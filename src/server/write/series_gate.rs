@@ -3,10 +3,11 @@
 //! The router asks the gate before it creates a shard group or a batch, so a dropped point reaches no WAL,
 //! index or replica. Hints, repairs and restores do not pass through a router.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use tidemark_engine::data::DatabaseId;
-use tidemark_line_protocol::Point;
+use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::{DatabaseInfo, ShardGroupInfo, Stop};
 
 use super::error::WriteError;
@@ -23,7 +24,6 @@ pub(crate) struct SeriesGate {
     reported: u64,
     /// The reason for the first dropped point.
     drop_reason: Option<String>,
-    has_deferred: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,14 +44,7 @@ impl SeriesGate {
     ) -> Option<Box<Self>> {
         (database.series_limit.max > 0).then(|| {
             let (database, watch) = (Arc::clone(database), watch(database.id));
-            Box::new(Self {
-                database,
-                watch,
-                dropped: 0,
-                reported: 0,
-                drop_reason: None,
-                has_deferred: false,
-            })
+            Box::new(Self { database, watch, dropped: 0, reported: 0, drop_reason: None })
         })
     }
 
@@ -90,7 +83,8 @@ impl SeriesGate {
                 self.dropped += 1;
                 self.drop_reason = self.drop_reason.take().or_else(|| Some(self.describe(stop)));
             }
-            Verdict::Defer => self.has_deferred = true,
+            // A write with such a point is refused before it is routed.
+            Verdict::Defer => return true,
         }
         false
     }
@@ -140,16 +134,13 @@ impl SeriesGate {
         Some((self.drop_reason.as_deref()?, self.dropped))
     }
 
-    /// Fails with a retryable error if a point was deferred.
-    pub(super) fn check_deferred(&self) -> Result<(), WriteError> {
-        if !self.has_deferred {
-            return Ok(());
-        }
-        Err(WriteError::Busy(format!(
-            "database \"{}\" has passed its series limit, and this node is still listing the series that it \
-             accepts; retry the write",
+    /// Returns the retryable error for a write with a deferred point.
+    pub(super) fn deferral(&self) -> WriteError {
+        WriteError::Busy(format!(
+            "database \"{}\" has passed its series limit, and this node has yet to list the series that it \
+             accepts; retry the write, and see SHOW PROBLEMS if this lasts",
             self.database.name
-        )))
+        ))
     }
 
     fn stops(&self) -> &[Stop] {
@@ -161,15 +152,50 @@ impl SeriesGate {
     }
 }
 
+/// Looks for a point that the gate defers.
+pub(super) struct DeferralProbe<'a> {
+    pub gate: &'a SeriesGate,
+    pub is_found: &'a Cell<bool>,
+}
+
+impl Sink for DeferralProbe<'_> {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
+        self.is_found.set(self.is_found.get() || self.gate.verdict(point) == Verdict::Defer);
+        SinkAction::Continue
+    }
+
+    fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
+}
+
+/// Passes on the points that the gate does not drop.
+pub(super) struct Admitted<'a, S> {
+    pub gate: Option<&'a SeriesGate>,
+    pub sink: S,
+}
+
+impl<S: Sink> Sink for Admitted<'_, S> {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
+        match self.gate.map(|gate| gate.verdict(point)) {
+            Some(Verdict::Drop(_)) => SinkAction::Continue,
+            _ => self.sink.point(point),
+        }
+    }
+
+    fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
+        self.sink.reject(line, reason);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
-    use tidemark_line_protocol::Points;
+    use tidemark_line_protocol::{Parser, Points, Scratch};
     use tidemark_meta::SeriesLimit;
     use tidemark_model::{Value, series_key};
 
     use super::*;
     use crate::write::Writer;
+    use crate::write::subscription_tap::{LineCollector, Lines};
     use crate::write::tests::{FakeBackend, fake_backend, request, rows};
 
     const EXCEEDED: &str = "partial write: series limit of database \"db\" exceeded (limit 10): ";
@@ -229,6 +255,27 @@ mod tests {
         assert_eq!(Vec::from_iter(rows(&writer).into_iter().map(|(key, _)| key)), ["m,id=1"]);
         assert_eq!(writer.backend().groups_created(), 1, "a dropped point must not create a group");
         assert_eq!(writer.backend().watch().take_traffic().dropped_points, 2);
+    }
+
+    #[test]
+    fn deferred_write_stores_nothing() {
+        let writer = limited(&[stop("m", Some("id"))], 0, &[]);
+        assert_eq!(status(&writer, "other v=1\nm,id=1"), 503);
+        assert!(rows(&writer).is_empty());
+        assert_eq!(status(&writer, "other"), 204);
+    }
+
+    #[test]
+    fn observers_see_no_dropped_point() {
+        let writer = limited(&[stop("m", Some("id"))], 1, &["m,id=1"]);
+        let (_, gate) = writer.policy_and_gate(&request("")).expect("no policy");
+        let published = Cell::new(0);
+        let publish = |lines: Lines| published.set(lines.points);
+        let mut sink = Admitted { gate: gate.as_deref(), sink: LineCollector::new(u64::MAX, &publish) };
+        let mut parser = Parser::new(request("").options(), Scratch::default());
+        parser.step(b"m,id=1 v=1\nm,id=2 v=1\nother v=1", &mut sink, usize::MAX);
+        drop(sink);
+        assert_eq!(published.get(), 2);
     }
 
     #[test]

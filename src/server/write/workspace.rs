@@ -150,12 +150,9 @@ impl<'b> Workspace<'b> {
     pub(super) fn into_result(self) -> Result<WriteSummary, WriteError> {
         let (points, drops) = (self.router.points(), &self.router.drops);
         let written = points.saturating_sub(drops.count);
-        if let Some(gate) = &self.router.gate {
-            gate.check_deferred()?;
-            if let Some((reason, dropped)) = gate.drops() {
-                let (reason, dropped) = (reason.to_owned(), dropped + drops.count);
-                return Err(WriteError::Partial { reason, dropped, written });
-            }
+        if let Some((reason, dropped)) = self.router.gate.as_ref().and_then(|gate| gate.drops()) {
+            let (reason, dropped) = (reason.to_owned(), dropped + drops.count);
+            return Err(WriteError::Partial { reason, dropped, written });
         }
         if let Some(reason) = drops.reason() {
             return Err(WriteError::Partial { reason, dropped: drops.count, written });
