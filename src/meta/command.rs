@@ -286,8 +286,8 @@ pub enum Command {
         database: String,
         max: u64,
     },
-    /// Adds stops or updates their counts. An empty list ends all. Does nothing if the database is gone or
-    /// its limit is not `max`.
+    /// Adds or updates stops, and ends those without series. An empty list ends all. Does nothing if the
+    /// database is gone or its limit is not `max`.
     SetSeriesStops {
         database: DatabaseId,
         max: u64,

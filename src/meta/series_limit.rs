@@ -23,13 +23,19 @@ pub struct Stop {
     pub tag: Option<Vec<u8>>,
     /// Roughly how many active series, or measurements, the stop applies to.
     pub series: u64,
-    /// Old or future shard groups that were being written. Their series stay active while the stop lasts.
+    /// Old or future shard groups that were being written. Their series stay active until `groups_until`.
     pub groups: Vec<ShardGroupId>,
+    /// In nanoseconds since the epoch. A node that still writes to the groups postpones it.
+    pub groups_until: i64,
 }
 
-binary_struct!(Stop { measurement, tag, series, groups });
+binary_struct!(Stop { measurement, tag, series, groups, groups_until });
 
 impl Stop {
+    pub fn new(measurement: Vec<u8>, tag: Option<Vec<u8>>, series: u64) -> Self {
+        Self { measurement, tag, series, groups: Vec::new(), groups_until: 0 }
+    }
+
     pub fn is_of_new_measurements(&self) -> bool {
         self.measurement.is_empty()
     }
@@ -53,8 +59,8 @@ impl SeriesLimit {
         self.max = max;
     }
 
-    /// Adds stops or updates their counts, and ends all if `stops` is empty. Nodes decide concurrently, so
-    /// none replaces the list. Does nothing if the limit has changed since they were decided for `max`.
+    /// Adds or updates stops, and ends those without series, or all if `stops` is empty. Nodes decide
+    /// concurrently, so none replaces the list. Does nothing if the limit is no longer `max`.
     pub(crate) fn set_stops(&mut self, max: u64, stops: &[Stop]) {
         if max != self.max || max == 0 {
             return;
@@ -64,8 +70,15 @@ impl SeriesLimit {
         }
         for stop in stops {
             match self.stops.binary_search_by(|existing| existing.target().cmp(&stop.target())) {
-                Ok(at) => self.stops[at].series = stop.series,
-                Err(at) if self.stops.len() < STOPS_MAX => self.stops.insert(at, stop.clone()),
+                Ok(at) if stop.series == 0 => drop(self.stops.remove(at)),
+                Ok(at) => {
+                    let existing = &mut self.stops[at];
+                    existing.series = stop.series;
+                    existing.groups_until = existing.groups_until.max(stop.groups_until);
+                }
+                Err(at) if stop.series > 0 && self.stops.len() < STOPS_MAX => {
+                    self.stops.insert(at, stop.clone())
+                }
                 Err(_) => {}
             }
         }
@@ -77,7 +90,7 @@ mod tests {
     use super::*;
 
     fn stop(measurement: &str, series: u64) -> Stop {
-        Stop { measurement: measurement.into(), tag: None, series, groups: Vec::new() }
+        Stop::new(measurement.into(), None, series)
     }
 
     #[test]
@@ -88,6 +101,14 @@ mod tests {
         assert_eq!(limit.stops, [stop("a", 2), stop("b", 2), stop("c", 1)]);
         limit.set_stops(10, &[]);
         assert_eq!(limit.stops, []);
+    }
+
+    #[test]
+    fn stop_without_series_ends_and_an_expiry_only_advances() {
+        let until = |groups_until| Stop { groups_until, ..stop("b", 1) };
+        let mut limit = SeriesLimit { max: 10, stops: vec![stop("a", 1), until(5)] };
+        limit.set_stops(10, &[stop("a", 0), until(7), until(6), stop("c", 0)]);
+        assert_eq!(limit.stops, [until(7)]);
     }
 
     #[test]

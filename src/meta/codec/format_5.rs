@@ -83,6 +83,8 @@ struct StoppedMeasurement {
     series: u64,
     #[prost(uint64, repeated, tag = "4")]
     groups: Vec<u64>,
+    #[prost(int64, tag = "5")]
+    groups_until: i64,
 }
 
 impl Fields for TaggedFields {
@@ -161,11 +163,12 @@ impl DatabaseLimit {
     fn of(database: &DatabaseInfo) -> Option<Self> {
         let SeriesLimit { max, stops } = &database.series_limit;
         let stops = stops.iter().cloned();
-        let stops = stops.map(|Stop { measurement, tag, series, groups }| StoppedMeasurement {
+        let stops = stops.map(|Stop { measurement, tag, series, groups, groups_until }| StoppedMeasurement {
             measurement,
             tag,
             series,
             groups: groups.iter().map(|group| group.0).collect(),
+            groups_until,
         });
         (*max != 0).then(|| Self { database: database.id.0, max: *max, stops: stops.collect() })
     }
@@ -174,11 +177,12 @@ impl DatabaseLimit {
         let database = meta.databases.iter_mut().find(|database| database.id.0 == self.database);
         let database = database.filter(|database| database.series_limit.max == 0 && self.max != 0);
         let stops = self.stops.into_iter();
-        let stops = stops.map(|StoppedMeasurement { measurement, tag, series, groups }| Stop {
+        let stops = stops.map(|StoppedMeasurement { measurement, tag, series, groups, groups_until }| Stop {
             measurement,
             tag,
             series,
             groups: groups.into_iter().map(ShardGroupId).collect(),
+            groups_until,
         });
         Arc::make_mut(database.ok_or(Malformed("invalid series limit"))?).series_limit =
             SeriesLimit { max: self.max, stops: stops.collect() };

@@ -196,7 +196,7 @@ fn tagged_meta() -> ClusterMeta {
     let user = Arc::make_mut(&mut meta.users.edit()[0]);
     let token = TokenInfo { name: "t".into(), hash: TokenHash([7; 32]), created_at: 1, expires_at: Some(0) };
     (user.privileges, user.tokens) = (vec![Grant::append("db")], vec![Arc::new(token)]);
-    let stop = Stop { measurement: b"m".to_vec(), tag: Some(b"k".to_vec()), series: 9, groups: Vec::new() };
+    let stop = Stop::new(b"m".to_vec(), Some(b"k".to_vec()), 9);
     Arc::make_mut(&mut meta.databases[0]).series_limit = SeriesLimit { max: 8, stops: vec![stop] };
     meta
 }

@@ -201,7 +201,7 @@ mod tests {
     const EXCEEDED: &str = "partial write: series limit of database \"db\" exceeded (limit 10): ";
 
     fn stop(measurement: &str, tag: Option<&str>) -> Stop {
-        Stop { measurement: measurement.into(), tag: tag.map(Vec::from), series: 0, groups: Vec::new() }
+        Stop::new(measurement.into(), tag.map(Vec::from), 0)
     }
 
     /// Returns a writer whose database has `stops`. A census has found `known` for the first `listed` ones.

@@ -183,7 +183,7 @@ impl<'a> Tally<'a> {
         counts.add(&measurement, series);
         // In byte order, other measurements can come between a series without tags and the rest of its own.
         suspects.retain(|earlier| earlier.measurement != measurement);
-        suspects.push(Stop { measurement, tag, series, groups: Vec::new() });
+        suspects.push(Stop::new(measurement, tag, series));
         if suspects.len() > 2 * SUSPECTS_MAX {
             suspects.sort_by_key(|suspect| Reverse(suspect.series));
             suspects.truncate(SUSPECTS_MAX);
@@ -222,7 +222,7 @@ pub(super) mod tests {
     pub(in super::super) fn limit(stops: &[&str]) -> SeriesLimit {
         let stop = |text: &&str| {
             let (measurement, tag) = text.split_once('/').map_or((*text, None), |it| (it.0, Some(it.1)));
-            Stop { measurement: measurement.into(), tag: tag.map(Vec::from), series: 0, groups: Vec::new() }
+            Stop::new(measurement.into(), tag.map(Vec::from), 0)
         };
         SeriesLimit { max: 1_000, stops: stops.iter().map(stop).collect() }
     }

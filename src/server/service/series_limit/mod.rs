@@ -192,7 +192,9 @@ impl Breaker {
             self.watch.sketch.clear();
             self.estimates = [0; 2];
         }
-        let corrections = recounted(&self.limit, &census);
+        let renewed = |stop| self.counted.scope.renewed(stop, self.cores.likely_time());
+        let mut corrections = Vec::from_iter(self.limit.stops.iter().filter_map(renewed));
+        corrections.extend(recounted(&self.limit, &census));
         let is_saturated =
             census.stopped.take().is_some_and(|(_, known)| self.offer(known, census.is_current));
         let lacks_stop = !was_first && self.is_unexplained(&census, &decision);
@@ -283,7 +285,7 @@ impl Breaker {
     async fn add_stops(&mut self, mut stops: Vec<Stop>, series: u64) {
         let (database, limit) = (self.name(), self.limit.max);
         for stop in &mut stops {
-            stop.groups.clone_from(&self.counted.scope.written_groups);
+            self.counted.scope.record_in(stop, self.cores.likely_time());
             let measurement = &*String::from_utf8_lossy(&stop.measurement);
             let tag = &*String::from_utf8_lossy(stop.tag.as_deref().unwrap_or_default());
             tracing::warn!(

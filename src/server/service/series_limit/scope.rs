@@ -3,12 +3,12 @@
 //! In each retention policy, those are the groups that overlap its *window*: the last day, or the last shard
 //! group duration if that is longer. Other groups count while clients write much to them, as in a backfill or
 //! with a wrong precision. Only the nodes that route those writes know of them, so a stop records the groups,
-//! and all nodes count them until it ends.
+//! and all nodes count them until an expiry, which those nodes postpone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::data::ShardGroupId;
-use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo};
+use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, Stop};
 use tidemark_model::TimeRange;
 use tidemark_query::PolicyName;
 
@@ -72,10 +72,27 @@ impl Scope {
         if outside().map(|(_, (points, _))| points).sum::<u64>() > database.series_limit.max / 10 {
             scope.written_groups = outside().map(|(id, _)| *id).collect();
         }
-        let of_stops = database.series_limit.stops.iter().flat_map(|stop| &stop.groups);
+        let of_stops = database.series_limit.stops.iter().filter(|stop| now < stop.groups_until);
+        let of_stops = of_stops.flat_map(|stop| &stop.groups);
         let others = BTreeSet::from_iter(of_stops.chain(&scope.written_groups).copied());
         scope.ranges.extend(others.into_iter().filter_map(outside_window));
         scope
+    }
+
+    /// Makes all nodes count the groups that this one writes to.
+    pub(super) fn record_in(&self, stop: &mut Stop, now: i64) {
+        if !self.written_groups.is_empty() {
+            stop.groups.clone_from(&self.written_groups);
+            stop.groups_until = now.saturating_add(WRITTEN_FOR_NS as i64);
+        }
+    }
+
+    /// Returns `stop` with a later expiry, if half of its time is over and this node still writes to its groups.
+    pub(super) fn renewed(&self, stop: &Stop, now: i64) -> Option<Stop> {
+        let groups_until = now.saturating_add(WRITTEN_FOR_NS as i64);
+        let is_due = groups_until.saturating_sub(stop.groups_until) > WRITTEN_FOR_NS as i64 / 2;
+        (is_due && stop.groups.iter().any(|group| self.written_groups.contains(group)))
+            .then(|| Stop { groups_until, ..stop.clone() })
     }
 }
 
@@ -104,7 +121,15 @@ mod tests {
             written.update([(group.id, points)].into(), now_ns);
             assert_eq!(counts(&database, &written, 2_000), (expected, 0));
         }
-        database.series_limit.stops[0].groups.push(group.id);
-        assert_eq!(counts(&database, &written, 2_000), (1, 0));
+        let (backfill, stop) = (
+            Scope { written_groups: vec![group.id], ..Scope::default() },
+            &mut database.series_limit.stops[0],
+        );
+        backfill.record_in(stop, 2_000 * HOUR);
+        let renewal =
+            |scope: &Scope, hour: i64| scope.renewed(stop, hour * HOUR).map(|it| it.groups_until / HOUR);
+        assert_eq!([2_000, 2_001].map(|hour| renewal(&backfill, hour)), [None, Some(2_002)]);
+        assert_eq!(renewal(&Scope::default(), 2_001), None);
+        assert_eq!([2_000, 2_001].map(|hour| counts(&database, &written, hour)), [(1, 0), (0, 0)]);
     }
 }
