@@ -66,7 +66,7 @@ pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
 pub use rename::{ContainerName, RenamePlan};
 pub use restored_query::RestoredQuery;
-pub use series_limit::{STOPS_MAX, SeriesLimit, Stop};
+pub use series_limit::{STOPS_MAX, SeriesLimit, Stop, StopKind};
 pub use store::StartMode;
 pub use topology::Topology;
 pub use users::{Grant, Privilege, TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenHash, TokenInfo, UserInfo, Users};

@@ -5,6 +5,21 @@ use tidemark_engine::data::ShardGroupId;
 
 /// The most stops in one database.
 pub const STOPS_MAX: usize = 32;
+/// The most stops of single measurements. The rest is reserved for one of each database-wide [`StopKind`].
+const MEASUREMENT_STOPS_MAX: usize = STOPS_MAX - 3;
+
+/// What a stop drops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopKind {
+    /// New series of one measurement.
+    Measurement,
+    /// New series with the tag, in any measurement. The stop's measurement is empty.
+    Tag,
+    /// The stop's measurement is empty, and it has no tag.
+    NewMeasurements,
+    /// The stop's measurement and tag are both empty.
+    AllSeries,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SeriesLimit {
@@ -14,10 +29,10 @@ pub struct SeriesLimit {
     pub stops: Vec<Stop>,
 }
 
-/// A measurement that accepts no new series.
+/// A set of series to which no new ones are added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stop {
-    /// Empty if the database accepts no new measurements.
+    /// Empty if the stop is database-wide. See [`StopKind`].
     pub measurement: Vec<u8>,
     /// The tag that is the likely cause. The stop does not apply to series without it.
     pub tag: Option<Vec<u8>>,
@@ -36,8 +51,13 @@ impl Stop {
         Self { measurement, tag, series, groups: Vec::new(), groups_until: 0 }
     }
 
-    pub fn is_of_new_measurements(&self) -> bool {
-        self.measurement.is_empty()
+    pub fn kind(&self) -> StopKind {
+        match self.target() {
+            ([_, ..], _) => StopKind::Measurement,
+            ([], Some([_, ..])) => StopKind::Tag,
+            ([], None) => StopKind::NewMeasurements,
+            ([], Some([])) => StopKind::AllSeries,
+        }
     }
 
     /// Returns whether both stops apply to the same series.
@@ -51,6 +71,12 @@ impl Stop {
 }
 
 impl SeriesLimit {
+    /// Returns how many stops of this kind can still be added.
+    pub fn room_for(&self, kind: StopKind) -> usize {
+        let most = if kind == StopKind::Measurement { MEASUREMENT_STOPS_MAX } else { 1 };
+        most.saturating_sub(self.stops.iter().filter(|stop| stop.kind() == kind).count())
+    }
+
     /// Raising or removing the limit ends all stops.
     pub(crate) fn set_max(&mut self, max: u64) {
         if max == 0 || max > self.max {
@@ -76,7 +102,7 @@ impl SeriesLimit {
                     existing.series = stop.series;
                     existing.groups_until = existing.groups_until.max(stop.groups_until);
                 }
-                Err(at) if stop.series > 0 && self.stops.len() < STOPS_MAX => {
+                Err(at) if stop.series > 0 && self.room_for(stop.kind()) > 0 => {
                     self.stops.insert(at, stop.clone())
                 }
                 Err(_) => {}
@@ -109,6 +135,16 @@ mod tests {
         let mut limit = SeriesLimit { max: 10, stops: vec![stop("a", 1), until(5)] };
         limit.set_stops(10, &[stop("a", 0), until(7), until(6), stop("c", 0)]);
         assert_eq!(limit.stops, [until(7)]);
+    }
+
+    #[test]
+    fn room_is_reserved_for_database_wide_stops() {
+        let mut limit = SeriesLimit { max: 10, stops: Vec::new() };
+        limit.set_stops(10, &Vec::from_iter((0..40).map(|at| stop(&at.to_string(), 1))));
+        let wide =
+            [Some("a"), Some("b"), None, Some("")].map(|tag| Stop::new(Vec::new(), tag.map(Vec::from), 1));
+        limit.set_stops(10, &wide);
+        assert_eq!((limit.stops.len(), limit.room_for(StopKind::AllSeries)), (STOPS_MAX, 0));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! It contains every series that its census listed. A false positive admits a new series.
 
-use tidemark_meta::Stop;
+use tidemark_meta::{Stop, StopKind};
 use tidemark_model::series_key;
 
 /// The bits that a series sets, all in one word. Six are best at about 16 bits per series.
@@ -27,11 +27,13 @@ impl KnownSeries {
     /// Returns the hash that must be known for a series to pass `stop`, or `None` if the stop does not apply
     /// to it. `measurement` is unescaped, and `hash` is that of `key`.
     pub(crate) fn required_hash(stop: &Stop, measurement: &[u8], key: &[u8], hash: u64) -> Option<u64> {
-        if stop.is_of_new_measurements() {
-            return Some(series_key::hash(measurement));
+        let has_tag = || stop.tag.as_ref().is_none_or(|tag| series_key::tag_value(key, tag).is_some());
+        match stop.kind() {
+            StopKind::Measurement => (stop.measurement == measurement && has_tag()).then_some(hash),
+            StopKind::Tag => has_tag().then_some(hash),
+            StopKind::NewMeasurements => Some(series_key::hash(measurement)),
+            StopKind::AllSeries => Some(hash),
         }
-        let has_tag = |tag: &Vec<u8>| series_key::tag_value(key, tag).is_some();
-        (stop.measurement == measurement && stop.tag.as_ref().is_none_or(has_tag)).then_some(hash)
     }
 
     /// Returns whether the series of `stop` were listed. Otherwise their absence means nothing.

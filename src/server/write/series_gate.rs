@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidemark_engine::data::DatabaseId;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
-use tidemark_meta::{DatabaseInfo, ShardGroupInfo, Stop};
+use tidemark_meta::{DatabaseInfo, ShardGroupInfo, Stop, StopKind};
 
 use super::error::WriteError;
 use crate::cores::Cores;
@@ -107,10 +107,12 @@ impl SeriesGate {
     pub(crate) fn describe(&self, stop: usize) -> String {
         let (stop, text) = (&self.stops()[stop], String::from_utf8_lossy);
         let measurement = format!("measurement \"{}\" accepts no new series", text(&stop.measurement));
-        let effect = match &stop.tag {
-            _ if stop.is_of_new_measurements() => "it accepts no new measurements".to_owned(),
-            Some(tag) => format!("{measurement}; tag \"{}\" has the most values", text(tag)),
-            None => measurement,
+        let effect = match (stop.kind(), stop.tag.as_deref().map(text)) {
+            (StopKind::NewMeasurements, _) => "it accepts no new measurements".to_owned(),
+            (StopKind::AllSeries, _) => "it accepts no new series".to_owned(),
+            (StopKind::Tag, Some(tag)) => format!("it accepts no new series with tag \"{tag}\""),
+            (_, Some(tag)) => format!("{measurement}; tag \"{tag}\" has the most values"),
+            (_, None) => measurement,
         };
         let DatabaseInfo { name, series_limit, .. } = &*self.database;
         format!("series limit of database \"{name}\" exceeded (limit {}): {effect}", series_limit.max)
@@ -244,6 +246,15 @@ mod tests {
         let writer = limited(&[stop("", None)], 1, &["cpu"]);
         assert_eq!(status(&writer, "cpu,host=new"), 204);
         assert_eq!(error(&writer, "job7 v=1"), format!("{EXCEEDED}it accepts no new measurements dropped=1"));
+    }
+
+    #[test]
+    fn database_wide_stops_apply_to_every_measurement() {
+        let writer = limited(&[stop("", Some("pod"))], 1, &["a,pod=1"]);
+        assert_eq!(["a,pod=1", "b,pod=1", "b,host=1"].map(|key| status(&writer, key)), [204, 400, 204]);
+        assert!(error(&writer, "a,pod=2 v=1").contains("it accepts no new series with tag \"pod\""));
+        let writer = limited(&[stop("", Some(""))], 1, &["a,pod=1"]);
+        assert_eq!(["a,pod=1", "a,host=1", "b"].map(|key| status(&writer, key)), [204, 400, 400]);
     }
 
     #[test]

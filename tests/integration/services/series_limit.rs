@@ -104,6 +104,38 @@ fn raising_the_limit_ends_the_stop_at_once() {
 }
 
 #[test]
+fn id_in_a_tag_of_many_measurements_is_stopped() {
+    let node = Node::start(TWO_CORES);
+    execute(&node, "CREATE DATABASE d; ALTER DATABASE d SERIES LIMIT 1000");
+    let mut pod = 0;
+    wait_until("the tag is stopped", || {
+        pod += 1;
+        let lines = String::from_iter((0..100).map(|at| format!("m{at},pod={pod} v=1\n")));
+        write_to(&node.client(), "d", &lines).body.contains(r#"no new series with tag \"pod\""#)
+    });
+    check(&node, "m99,pod=new v=1", 400);
+    check(&node, "m99,pod=1 v=1\nm99,host=new v=1", 204);
+}
+
+#[test]
+fn late_or_raised_limit_stops_the_leak_and_not_the_largest_measurement() {
+    let node = Node::start(TWO_CORES);
+    execute(&node, "CREATE DATABASE d");
+    let fleet = String::from_iter((0..800).map(|host| format!("cpu,host={host} v=1\n")));
+    check(&node, &(fleet + &requests(0..300, "")), 204);
+    execute(&node, "ALTER DATABASE d SERIES LIMIT 1000");
+    wait_until("the node has counted", || has_problem(&node));
+    check(&node, &requests(300..350, ""), 204);
+    for max in [1_000, 1_100] {
+        execute(&node, &format!("ALTER DATABASE d SERIES LIMIT {max}"));
+        let stops = node.client().query_until("", "SHOW SERIES LIMITS", &format!(r#"{max},"http""#));
+        assert!(!stops.contains("cpu"), "{stops}");
+        check(&node, &format!("cpu,host=new{max} v=1"), 204);
+        check(&node, NEW, 400);
+    }
+}
+
+#[test]
 fn dropping_the_series_ends_the_stop_until_they_return() {
     let node = trip(Node::start(TWO_CORES));
     execute(&node, "DROP SERIES FROM http WHERE request_id != ''");

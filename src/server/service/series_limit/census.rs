@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use tidemark_meta::{STOPS_MAX, SeriesLimit, Stop};
+use tidemark_meta::{SeriesLimit, Stop, StopKind};
 use tidemark_model::series_key;
 use tidemark_query::show::active_series::Next;
 
@@ -14,16 +14,19 @@ use crate::cores::known_series::KnownSeries;
 use crate::cores::series_watch::Sketch;
 
 /// The most measurements in [`Counts`]. Each of the omitted ones has at most 0.2% of the series.
-const COUNTS_MAX: usize = 1_024;
+pub(super) const COUNTS_MAX: usize = 1_024;
 /// More suspects than these cannot all have 1% of a limit that the database has only just passed.
 const SUSPECTS_MAX: usize = 128;
 /// The most tags of a measurement whose values are counted.
 const TAGS_MAX: usize = 32;
+/// The most tags whose values are counted across measurements. Any others cannot be blamed.
+const SHARED_TAGS_MAX: usize = 256;
 
-/// The memory of the counts and of the tags' sketches, which take 8 KiB each.
-const FIXED_BYTES: usize = 64 * COUNTS_MAX + (8 << 10) * TAGS_MAX;
+const SKETCH_BYTES: usize = 8 << 10;
+/// The memory of the counts and of one measurement's sketches.
+const FIXED_BYTES: usize = 64 * COUNTS_MAX + SKETCH_BYTES * TAGS_MAX;
 
-/// Returns the least growth for which a measurement is stopped: 1% of the limit.
+/// Returns the least growth for which anything is stopped: 1% of the limit.
 pub(super) fn material_growth(max: u64) -> u64 {
     max.div_ceil(100)
 }
@@ -35,31 +38,34 @@ pub(super) struct Census {
     /// Whether the replicas that were read had all writes.
     pub is_current: bool,
     pub counts: Counts,
-    /// A possible stop for each of the largest measurements, with its open series, and one for new
-    /// measurements, with the number of measurements.
+    /// A possible stop for each of the largest measurements, with the open series that it would apply to.
     pub suspects: Vec<Stop>,
     /// The series of each existing stop, and their filter. `None` if they were not all listed.
     pub stopped: Option<(Vec<u64>, KnownSeries)>,
 }
 
-/// The open series of the largest measurements, by the hash of their name.
+/// What a census has found among the open series.
 #[derive(Clone, Default)]
 pub(super) struct Counts {
-    by_hash: BTreeMap<u64, u64>,
+    pub open: u64,
+    /// All measurements, also those without open series.
+    pub measurements: u64,
+    pub tags: BTreeMap<Vec<u8>, TagCount>,
+    /// The series of the largest measurements, by the hash of their name.
+    pub by_hash: BTreeMap<u64, u64>,
     /// Measurements with no more series than this are omitted.
-    floor: u64,
+    pub floor: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct TagCount {
+    pub values: u64,
+    pub series: u64,
 }
 
 impl Counts {
     pub(super) fn get(&self, measurement: &[u8]) -> u64 {
         self.by_hash.get(&series_key::hash(measurement)).copied().unwrap_or(0)
-    }
-
-    /// Lowers each count to the one in `other`.
-    pub(super) fn lower_to(&mut self, other: &Self) {
-        for (hash, count) in &mut self.by_hash {
-            *count = other.by_hash.get(hash).copied().unwrap_or(other.floor).min(*count);
-        }
     }
 
     fn add(&mut self, measurement: &[u8], count: u64) {
@@ -73,17 +79,28 @@ impl Counts {
     }
 }
 
+/// A tag of the current measurement.
+struct Tag {
+    name: Vec<u8>,
+    series: u64,
+    values: Sketch,
+    /// Its values in all measurements.
+    shared_values: Option<Sketch>,
+}
+
 /// A census in progress.
 pub(super) struct Tally<'a> {
     limit: &'a SeriesLimit,
     census: Census,
-    measurements: u64,
-    /// The current measurement, its open series, and the values of their tags.
+    /// The current measurement, its open series, and their tags.
     name: Vec<u8>,
     open_series: u64,
-    tags: Vec<(Vec<u8>, Sketch)>,
-    /// The size of the names in `tags` and in the suspects.
+    tags: Vec<Tag>,
+    /// The values and the number of series of each tag, in all measurements.
+    shared_tags: BTreeMap<Vec<u8>, (Sketch, u64)>,
+    /// The size of the names in `tags` and in the suspects, and that of `shared_tags`.
     name_bytes: usize,
+    shared_bytes: usize,
 }
 
 impl<'a> Tally<'a> {
@@ -91,14 +108,14 @@ impl<'a> Tally<'a> {
     pub(super) fn new(limit: &'a SeriesLimit, filter_bytes: u64) -> Self {
         let stopped = (!limit.stops.is_empty())
             .then(|| (vec![0; limit.stops.len()], KnownSeries::new(&limit.stops, filter_bytes)));
-        let (measurements, name, open_series, tags, name_bytes) = Default::default();
+        let (name, open_series, tags, shared_tags, name_bytes, shared_bytes) = Default::default();
         let census = Census { stopped, ..Census::default() };
-        Self { limit, census, measurements, name, open_series, tags, name_bytes }
+        Self { limit, census, name, open_series, tags, shared_tags, name_bytes, shared_bytes }
     }
 
     /// Returns the memory of the tally, without its filter.
     pub(super) fn bytes(&self) -> u64 {
-        (FIXED_BYTES + self.name_bytes) as u64
+        (FIXED_BYTES + self.name_bytes + self.shared_bytes) as u64
     }
 
     /// Counts the next key. Whatever exceeds the limit on its own is certain to be stopped, and the rest of
@@ -109,21 +126,19 @@ impl<'a> Tally<'a> {
         if is_first {
             self.finish_measurement();
             self.name = name.into_owned();
-            self.measurements += 1;
+            self.census.counts.measurements += 1;
         }
         self.census.total += 1;
         if !self.add_to_stops(key, is_first) {
             self.add_open(key);
         }
-        if stops.len() >= STOPS_MAX {
-            return Next::Series;
-        }
-        if self.measurements > *max && !stops.iter().any(Stop::is_of_new_measurements) {
+        if has_too_many_measurements(self.limit, &self.census.counts) {
             self.census.stopped = None;
             return Next::End;
         }
         if self.open_series > *max {
-            self.census.stopped.take_if(|_| stops.iter().any(|stop| stop.measurement == self.name));
+            let may_apply = |stop: &Stop| stop.measurement == self.name || stop.kind() == StopKind::Tag;
+            self.census.stopped.take_if(|_| stops.iter().any(may_apply));
             return Next::Measurement;
         }
         Next::Series
@@ -131,22 +146,23 @@ impl<'a> Tally<'a> {
 
     pub(super) fn finish(mut self, is_current: bool) -> Census {
         self.finish_measurement();
-        if !self.limit.stops.iter().any(Stop::is_of_new_measurements) {
-            self.add_suspect(Vec::new(), None, self.measurements);
+        for (tag, (values, series)) in self.shared_tags {
+            self.census.counts.tags.insert(tag, TagCount { values: values.estimate(), series });
         }
         Census { is_current, ..self.census }
     }
 
-    /// Records a series as known to each stop that applies to it. Returns whether its measurement has one.
+    /// Records a series as known to each stop that applies to it. Returns whether it is no longer open.
     fn add_to_stops(&mut self, key: &[u8], is_first: bool) -> bool {
         let mut is_stopped = false;
         for (at, stop) in self.limit.stops.iter().enumerate() {
             let Some(hash) = KnownSeries::required_hash(stop, &self.name, key, series_key::hash(key)) else {
                 continue;
             };
-            is_stopped |= !stop.is_of_new_measurements();
+            let is_of_series = stop.kind() != StopKind::NewMeasurements;
+            is_stopped |= is_of_series;
             if let Some((series, known)) = &mut self.census.stopped {
-                series[at] += u64::from(is_first || !stop.is_of_new_measurements());
+                series[at] += u64::from(is_first || is_of_series);
                 known.insert(hash);
             }
         }
@@ -155,32 +171,52 @@ impl<'a> Tally<'a> {
 
     fn add_open(&mut self, key: &[u8]) {
         self.open_series += 1;
-        for (tag, value) in series_key::tags(key) {
-            let at = self.tags.iter().position(|(name, _)| **name == *tag).unwrap_or(self.tags.len());
+        self.census.counts.open += 1;
+        for (name, value) in series_key::tags(key) {
+            let at = self.tags.iter().position(|tag| *tag.name == *name).unwrap_or(self.tags.len());
             if at == self.tags.len() && at < TAGS_MAX {
-                self.name_bytes += tag.len();
-                self.tags.push((tag.into_owned(), Sketch::default()));
+                self.add_tag(name.into_owned());
             }
-            if let Some((_, values)) = self.tags.get(at) {
-                values.add(series_key::hash(&value));
+            if let Some(tag) = self.tags.get_mut(at) {
+                let hash = series_key::hash(&value);
+                tag.series += 1;
+                tag.values.add(hash);
+                tag.shared_values.iter().for_each(|values| values.add(hash));
             }
         }
+    }
+
+    fn add_tag(&mut self, name: Vec<u8>) {
+        if self.shared_tags.len() < SHARED_TAGS_MAX && !self.shared_tags.contains_key(&name) {
+            self.shared_bytes += SKETCH_BYTES + name.len();
+            self.shared_tags.insert(name.clone(), Default::default());
+        }
+        self.name_bytes += name.len();
+        let shared_values = self.shared_tags.get(&name).map(|(values, _)| values.clone());
+        self.tags.push(Tag { name, series: 0, values: Sketch::default(), shared_values });
     }
 
     fn finish_measurement(&mut self) {
         let (series, tags) = (std::mem::take(&mut self.open_series), std::mem::take(&mut self.tags));
-        self.name_bytes -= tags.iter().map(|(tag, _)| tag.len()).sum::<usize>();
-        if series < material_growth(self.limit.max) {
-            return self.census.counts.add(&self.name, series);
+        for tag in &tags {
+            self.name_bytes -= tag.name.len();
+            if let Some((_, series)) = self.shared_tags.get_mut(&tag.name) {
+                *series += tag.series;
+            }
         }
-        let values = tags.into_iter().map(|(tag, values)| (Reverse(values.estimate()), tag));
-        let tag = values.min().filter(|(Reverse(values), _)| *values > 1).map(|(_, tag)| tag);
-        self.add_suspect(self.name.clone(), tag, series);
+        self.census.counts.add(&self.name, series);
+        if series < material_growth(self.limit.max) {
+            return;
+        }
+        let values = tags.into_iter().map(|tag| (Reverse(tag.values.estimate()), tag.name, tag.series));
+        match values.min().filter(|(Reverse(values), ..)| *values > 1) {
+            Some((_, tag, series)) => self.add_suspect(self.name.clone(), Some(tag), series),
+            None => self.add_suspect(self.name.clone(), None, series),
+        }
     }
 
     fn add_suspect(&mut self, measurement: Vec<u8>, tag: Option<Vec<u8>>, series: u64) {
-        let Census { counts, suspects, .. } = &mut self.census;
-        counts.add(&measurement, series);
+        let suspects = &mut self.census.suspects;
         // In byte order, other measurements can come between a series without tags and the rest of its own.
         suspects.retain(|earlier| earlier.measurement != measurement);
         suspects.push(Stop::new(measurement, tag, series));
@@ -193,8 +229,16 @@ impl<'a> Tally<'a> {
     }
 }
 
+/// Returns whether the measurements alone exceed the limit, and new ones are still accepted.
+pub(super) fn has_too_many_measurements(limit: &SeriesLimit, counts: &Counts) -> bool {
+    counts.measurements > limit.max
+        && [StopKind::NewMeasurements, StopKind::AllSeries].iter().all(|kind| limit.room_for(*kind) > 0)
+}
+
 #[cfg(test)]
 pub(super) mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     /// Counts the series of each pattern, in which `#` takes that many values.
@@ -202,8 +246,10 @@ pub(super) mod tests {
         let expand = |&(pattern, count): &(&str, u64)| {
             Vec::from_iter((0..count).map(|at| pattern.replace('#', &at.to_string())))
         };
-        let mut keys = Vec::from_iter(patterns.iter().flat_map(expand));
-        keys.sort();
+        census_of(limit, &patterns.iter().flat_map(expand).collect())
+    }
+
+    pub(in super::super) fn census_of(limit: &SeriesLimit, keys: &BTreeSet<String>) -> Census {
         let (mut tally, mut skipped) = (Tally::new(limit, 1 << 16), None);
         for key in keys.iter().map(String::as_bytes) {
             let name = series_key::measurement_escaped(key);

@@ -1,47 +1,23 @@
-//! Decides which measurements a census stops. It does no I/O.
+//! Decides which stops a census adds. It does no I/O.
+//!
+//! Only what was observed is blamed: a measurement that alone exceeds the limit, or recent growth. The blame
+//! can still be wrong, so a *backstop* adds a database-wide stop whenever the open series have grown by half
+//! of the limit. There are three of those, and the last leaves no series open.
+//!
+//! Invariant: no census finds more open series than 2.5 times the limit, plus five times the most that arrive
+//! between two censuses. A node that starts over the limit adds the excess that it found.
 //!
 //! Stops are only added while the database is over its limit, and all end together when a current census is
 //! within it. Nodes with different histories therefore cannot undo each other's decisions.
 
-use std::cmp::Reverse;
+use tidemark_meta::{SeriesLimit, Stop, StopKind};
+use tidemark_model::series_key;
 
-use tidemark_meta::{STOPS_MAX, SeriesLimit, Stop};
+use super::census::{Census, has_too_many_measurements, material_growth};
+use super::history::{Growth, History};
 
-use super::census::{Census, Counts, material_growth};
-
-/// Growth is measured over one to two of these periods: long enough to tell a leak from a few new hosts.
-const BASELINE_PERIOD_NS: u64 = 3_600_000_000_000;
-
-/// One census uses at most half of the stops, which leaves room for a later explosion.
-const NEW_STOPS_MAX: usize = STOPS_MAX / 2;
-
-/// The counts of the earlier censuses since the limit or its stops last changed.
-pub(super) struct History {
-    /// What growth is measured against.
-    baseline: Counts,
-    /// The next baseline, and the time of its census.
-    successor: (Counts, u64),
-    previous: Counts,
-}
-
-impl History {
-    pub(super) fn new(baseline: Counts, first: &Census, now_ns: u64) -> Self {
-        Self { baseline, successor: (first.counts.clone(), now_ns), previous: first.counts.clone() }
-    }
-
-    pub(super) fn record(&mut self, census: &Census, max: u64, now_ns: u64) {
-        // Series that were dropped or have aged must not hide the growth that follows.
-        if census.is_current {
-            self.baseline.lower_to(&census.counts);
-            self.successor.0.lower_to(&census.counts);
-        }
-        // Over the limit, the baseline stays, so that even a slow leak becomes material.
-        if census.total <= max && now_ns >= self.successor.1 + BASELINE_PERIOD_NS {
-            (self.baseline, _) = std::mem::replace(&mut self.successor, (census.counts.clone(), now_ns));
-        }
-        self.previous = census.counts.clone();
-    }
-}
+/// A tag is not blamed if there are this many new measurements for each of its new values.
+const NAMES_PER_VALUE_MAX: f64 = 8.0;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -50,113 +26,74 @@ pub(super) enum Decision {
     Clear,
 }
 
-pub(super) fn decide(limit: &SeriesLimit, census: &Census, history: Option<&History>) -> Decision {
+/// `history` must include `census`.
+pub(super) fn decide(limit: &SeriesLimit, census: &Census, history: &History) -> Decision {
     if census.total <= limit.max {
         return if census.is_current && !limit.stops.is_empty() { Decision::Clear } else { Decision::Keep };
     }
-    let mut causes = Vec::from_iter(census.suspects.iter().filter(|suspect| suspect.series > limit.max));
-    if let Some(history) = history.filter(|_| causes.is_empty()) {
-        causes = fastest_growing(limit, census, history);
+    let (counts, recent) = (&census.counts, &history.recent);
+    let ceiling = history.open_floor.saturating_add(limit.max.div_ceil(2));
+    let oversized =
+        Vec::from_iter(census.suspects.iter().filter(|it| counts.get(&it.measurement) > limit.max));
+    // A database stays over its limit after a stop, so only another explosion justifies another one.
+    let is_first = limit.stops.is_empty() && recent.series >= material_growth(limit.max) as f64;
+    let room = limit.room_for(StopKind::Measurement);
+    // `None` if the causes outnumber the free stops.
+    let causes = if !oversized.is_empty() {
+        (oversized.len() <= room).then(|| oversized.clone())
+    } else if is_first || counts.open >= ceiling {
+        fastest_growing(census, recent, room)
+    } else {
+        Some(Vec::new())
+    };
+    let mut stops = Vec::from_iter(causes.iter().flatten().copied().cloned());
+    let is_overgrown = counts.open - stops.iter().map(|stop| stop.series).sum::<u64>() >= ceiling;
+    if has_too_many_measurements(limit, counts) {
+        stops.push(Stop::new(Vec::new(), None, counts.measurements));
+    } else if is_overgrown || causes.is_none() {
+        let all_series = || Stop::new(Vec::new(), Some(Vec::new()), census.total);
+        let stop = shared_cause(limit, census, recent, &oversized);
+        stops.extend(stop.or_else(|| (is_overgrown || !oversized.is_empty()).then(all_series)));
     }
-    causes.truncate(STOPS_MAX.saturating_sub(limit.stops.len()).min(NEW_STOPS_MAX));
-    if causes.is_empty() { Decision::Keep } else { Decision::Add(causes.into_iter().cloned().collect()) }
+    if stops.is_empty() { Decision::Keep } else { Decision::Add(stops) }
 }
 
-/// Returns the suspects that account for the growth, the fastest first.
-fn fastest_growing<'c>(limit: &SeriesLimit, census: &'c Census, history: &History) -> Vec<&'c Stop> {
-    let growth = |suspect: &Stop| suspect.series.saturating_sub(history.baseline.get(&suspect.measurement));
-    // A database stays over its limit after a stop, so only another explosion justifies another one.
-    let growth_min = if limit.stops.is_empty() { material_growth(limit.max) } else { limit.max.div_ceil(2) };
-    let mut grown = Vec::from_iter(census.suspects.iter().filter(|suspect| growth(suspect) >= growth_min));
-    grown.sort_by_key(|suspect| Reverse(growth(suspect)));
-    let largest = |grown: &[&Stop]| grown.first().map_or(0, |suspect| growth(suspect));
-    // Spare what has finished growing, such as a new fleet, unless the rest is too small to be the cause.
-    let active_min = largest(&grown) / 8;
-    let is_active = |suspect: &&Stop| {
-        suspect.series > history.previous.get(&suspect.measurement) && growth(suspect) >= active_min
-    };
-    if grown.iter().any(is_active) {
-        grown.retain(is_active);
+/// Returns the fastest suspects that make up two thirds of the growth, and any that are half as fast as the
+/// first. Returns `None` if that takes more than `room` measurements.
+fn fastest_growing<'c>(census: &'c Census, recent: &Growth, room: usize) -> Option<Vec<&'c Stop>> {
+    let mut ranked = Vec::from_iter(recent.by_hash.iter().map(|(hash, growth)| (*hash, *growth)));
+    ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let (mut missing, mut causes) = (recent.series * 2.0 / 3.0, Vec::new());
+    for (hash, growth) in &ranked {
+        if missing > 0.0 || 2.0 * growth >= ranked[0].1 {
+            missing -= growth;
+            causes.push(*hash);
+        }
     }
-    let cause_min = largest(&grown).div_ceil(2);
-    grown.retain(|suspect| growth(suspect) >= cause_min);
-    grown
+    let suspect = |hash: &u64| census.suspects.iter().find(|it| series_key::hash(&it.measurement) == *hash);
+    (missing <= 0.0 && causes.len() <= room).then(|| causes.iter().filter_map(suspect).collect())
+}
+
+/// Returns a stop for the tag that explains the growth, or else for new measurements if there are any.
+fn shared_cause(limit: &SeriesLimit, census: &Census, recent: &Growth, oversized: &[&Stop]) -> Option<Stop> {
+    let explaining = recent.tags.iter().filter(|(_, tag)| {
+        2.0 * tag.series >= recent.series && NAMES_PER_VALUE_MAX * tag.values > recent.measurements
+    });
+    let tag = explaining.max_by(|a, b| a.1.values.total_cmp(&b.1.values)).map(|(tag, _)| tag);
+    let tag = tag.or_else(|| oversized.iter().find_map(|stop| stop.tag.as_ref()));
+    if let Some((tag, count)) = tag.and_then(|tag| census.counts.tags.get_key_value(tag))
+        && limit.room_for(StopKind::Tag) > 0
+    {
+        return Some(Stop::new(Vec::new(), Some(tag.clone()), count.series));
+    }
+    (recent.measurements > 0.0 && limit.room_for(StopKind::NewMeasurements) > 0)
+        .then(|| Stop::new(Vec::new(), None, census.counts.measurements))
 }
 
 /// Returns the stops whose recorded number of series is off by more than a tenth, with the new number.
+/// A stop that has none left thereby ends.
 pub(super) fn recounted(limit: &SeriesLimit, census: &Census) -> Vec<Stop> {
     let counts = census.stopped.iter().filter(|_| census.is_current).flat_map(|(series, _)| series);
     let outdated = limit.stops.iter().zip(counts).filter(|(stop, n)| stop.series.abs_diff(**n) > **n / 10);
     outdated.map(|(stop, series)| Stop { series: *series, ..stop.clone() }).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::census::tests::{census, limit};
-    use super::*;
-
-    /// Takes a census of each step with a limit of 1,000, and returns the stops that the last one adds.
-    fn added(stops: &[&str], patterns: &[&str], steps: &[&[u64]], step_ns: u64) -> Vec<String> {
-        let (limit, mut history, mut decision) = (limit(stops), None::<History>, Decision::Keep);
-        for (now_ns, counts) in (0..).map(|step| step * step_ns).zip(steps) {
-            let census = census(&limit, &Vec::from_iter(patterns.iter().copied().zip(counts.to_vec())));
-            decision = decide(&limit, &census, history.as_ref());
-            match &mut history {
-                Some(history) => history.record(&census, limit.max, now_ns),
-                None => history = Some(History::new(census.counts.clone(), &census, now_ns)),
-            }
-        }
-        let Decision::Add(stops) = decision else { return Vec::new() };
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let tag = |stop: &Stop| stop.tag.as_ref().map_or(String::new(), |tag| format!("/{}", text(tag)));
-        stops.iter().map(|stop| text(&stop.measurement) + &tag(stop)).collect()
-    }
-
-    const PATTERNS: [&str; 4] = ["cpu,host=#", "http,dc=a,id=#", "http,dc=a,session=#", "job#"];
-
-    #[test]
-    fn measurements_that_cause_the_growth_are_stopped() {
-        let check = |steps: &[&[u64]], expected: &[&str], case: &str| {
-            assert_eq!(added(&[], &PATTERNS, steps, 1), expected, "{case}");
-        };
-        check(&[&[0, 0], &[500, 500]], &[], "at the limit");
-        check(&[&[900, 5_000]], &["http/id"], "over the limit on its own");
-        check(&[&[0, 0], &[900, 5_000]], &["http/id"], "an explosion beside a new fleet");
-        check(&[&[2_000, 5_000]], &["cpu/host", "http/id"], "two explosions");
-        check(&[&[900, 200]], &[], "no history yet");
-        check(&[&[900, 0], &[900, 200]], &["http/id"], "a leak beside a large, stable measurement");
-        check(&[&[0, 0], &[800, 100], &[800, 300]], &["http/id"], "a leak after a fleet has arrived");
-        check(&[&[50, 0], &[50, 940], &[70, 940]], &["http/id"], "new hosts between two steps of a leak");
-        check(&[&[900, 98], &[903, 100]], &[], "immaterial growth");
-        check(&[&[500, 490], &[500, 0], &[600, 480]], &["http/id"], "a leak that resumes after a drop");
-        check(&[&[500, 0, 0, 0], &[510, 0, 0, 600]], &[""], "IDs in the names");
-    }
-
-    #[test]
-    fn second_stop_needs_another_explosion() {
-        let check = |last: &[u64], expected: &[&str], case: &str| {
-            assert_eq!(added(&["http/id"], &PATTERNS, &[&[100, 3_000], last], 1), expected, "{case}");
-        };
-        check(&[400, 9_000], &[], "a neighbor grows, and series have slipped in");
-        check(&[100, 3_000, 50], &[], "a fixed sender");
-        check(&[100, 3_000, 600], &["http/session"], "the ID has moved to another tag");
-        check(&[700, 3_000], &["cpu/host"], "a neighbor explodes");
-    }
-
-    #[test]
-    fn old_growth_is_forgotten_only_within_the_limit() {
-        let check = |steps: &[&[u64]]| added(&[], &PATTERNS, steps, BASELINE_PERIOD_NS);
-        assert_eq!(check(&[&[0, 0], &[950, 0], &[950, 0], &[950, 60]]), ["http/id"]);
-        assert_eq!(check(&[&[950, 50], &[950, 53], &[950, 56], &[950, 59], &[950, 62]]), ["http/id"]);
-    }
-
-    #[test]
-    fn only_a_current_census_ends_stops_or_corrects_their_counts() {
-        let limit = limit(&["http/id"]);
-        let mut census = census(&limit, &[("http,id=#", 1_000)]);
-        assert_eq!(decide(&limit, &census, None), Decision::Clear);
-        assert_eq!(recounted(&limit, &census)[0].series, 1_000);
-        census.is_current = false;
-        assert_eq!((decide(&limit, &census, None), recounted(&limit, &census)), (Decision::Keep, Vec::new()));
-    }
 }

@@ -2,12 +2,15 @@
 //!
 //! Every node runs a task for each database that has a limit. When the [`schedule`] says so, the task takes a
 //! [`census`] of the series in its [`scope`], publishes the known series to the node's routers, and proposes
-//! the stops that it [`decide`]s on. Only the stops are stored, in the cluster metadata.
+//! the stops that it [`decide`]s on from its [`history`]. Only the stops are stored, in the cluster metadata.
 
 mod census;
 mod decide;
+mod history;
 mod schedule;
 mod scope;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -26,7 +29,8 @@ use crate::cores::service_problems::{RaisedProblem, ServiceProblem};
 use crate::cores::{Cores, counters};
 use crate::read::FanOut;
 use census::{Census, Tally};
-use decide::{Decision, History, decide, recounted};
+use decide::{Decision, decide, recounted};
+use history::History;
 use schedule::{Changes, LastCensus};
 use scope::{Scope, WrittenGroups};
 
@@ -39,9 +43,10 @@ const CONCURRENT_MAX: u64 = 2;
 const FILTER_BYTES_MIN: u64 = 4 << 20;
 const FILTER_BYTES_PER_SERIES: u64 = 8;
 
-const CANNOT_COUNT: &str = "failed to count the series of a database with a limit; the log has the error";
+const CANNOT_COUNT: &str =
+    "failed to count the series of a database with a limit; the log has its name and the error";
 const SATURATED: &str = "a stopped measurement has too many series for [engine] memory, so new ones pass";
-const NO_CAUSE: &str = "a database is over its series limit, and no measurement is stopped yet";
+const NO_CAUSE: &str = "a database is over its series limit, and nothing is stopped until it grows";
 
 /// Runs on core 0 until shutdown. Without limits, it only looks at each new version of the metadata.
 pub(crate) async fn run(cores: Cores, fan_out: FanOut) {
@@ -69,9 +74,9 @@ struct Breaker {
     limit: SeriesLimit,
     watch: SeriesWatch,
     written: WrittenGroups,
-    /// These two are `None` until the first census with the current limit and stops.
+    /// `None` until the first census with the current limit and stops.
     last: Option<LastCensus>,
-    history: Option<History>,
+    history: History,
     /// The sketch's estimate at the start of the last two censuses, the older first. Only the older one is
     /// certain to be counted, because a point is routed before it is stored.
     estimates: [u64; 2],
@@ -135,10 +140,10 @@ impl Breaker {
         self.written.update(traffic.written_groups, self.now_ns());
     }
 
-    /// Starts over if the limit or its stops have changed.
+    /// Counts again if the limit or its stops have changed.
     fn adopt(&mut self, limit: &SeriesLimit) {
         if !has_same_rules(&self.limit, limit) {
-            (self.last, self.history, self.problem) = (None, None, None);
+            (self.last, self.problem) = (None, None);
             if limit.stops.is_empty() {
                 self.publish(None);
             }
@@ -169,7 +174,7 @@ impl Breaker {
     async fn count_and_decide(&mut self) {
         let turn = self.turns.reserve(1).await;
         let (started_ns, estimate) = (self.now_ns(), self.watch.sketch.estimate());
-        let was_first = self.history.is_none();
+        let was_first = self.last.is_none_or(|last| last.total.is_none());
         let counted = self.count().await;
         drop(turn);
         let (ended_ns, total) = (self.now_ns(), counted.as_ref().ok().map(|(census, _)| census.total));
@@ -214,17 +219,9 @@ impl Breaker {
         let filter_bytes = self.filter_bytes(&meta);
         drop(meta);
         let census = self.tally(&self.counted.scope.ranges, filter_bytes).await?;
-        let (decision, now_ns) = (decide(&self.limit, &census, self.history.as_ref()), self.now_ns());
-        if let Some(history) = &mut self.history {
-            history.record(&census, self.limit.max, now_ns);
-            return Ok((census, decision));
-        }
-        // This node has not seen the database grow past its limit, but the earlier shard groups show it.
-        let baseline = match self.is_unexplained(&census, &decision) {
-            true => self.tally(&self.counted.scope.earlier_ranges, 0).await?.counts,
-            false => census.counts.clone(),
-        };
-        self.history = Some(History::new(baseline, &census, now_ns));
+        let now_ns = self.now_ns();
+        self.history.record(&self.limit, &census, now_ns);
+        let decision = decide(&self.limit, &census, &self.history);
         Ok((census, decision))
     }
 

@@ -40,8 +40,6 @@ impl WrittenGroups {
 pub(super) struct Scope {
     /// Everything that a census lists.
     pub ranges: Vec<(PolicyName, TimeRange)>,
-    /// The windows without their current groups.
-    pub earlier_ranges: Vec<(PolicyName, TimeRange)>,
     /// The groups outside the windows that count because of this node's writes.
     pub written_groups: Vec<ShardGroupId>,
 }
@@ -57,9 +55,6 @@ impl Scope {
             let groups = Vec::from_iter(policy.groups_in(window(policy, now)));
             let (Some(first), Some(last)) = (groups.first(), groups.last()) else { continue };
             scope.ranges.push((name(policy), TimeRange::new(first.start, last.end)));
-            if let Some(previous) = groups.iter().rfind(|group| group.end <= now) {
-                scope.earlier_ranges.push((name(policy), TimeRange::new(first.start, previous.end)));
-            }
         }
         let outside_window = |id: ShardGroupId| {
             database.retention_policies.iter().find_map(|policy| {
@@ -112,14 +107,13 @@ mod tests {
         let (mut database, mut written) = (DatabaseInfo::clone(&meta.databases[0]), WrittenGroups::default());
         database.series_limit = limit(&["m"]);
         let counts = |database: &DatabaseInfo, written: &WrittenGroups, hour: i64| {
-            let scope = Scope::new(database, written, hour * HOUR);
-            (scope.ranges.len(), scope.earlier_ranges.len())
+            Scope::new(database, written, hour * HOUR).ranges.len()
         };
         let by_hour = [999, 1_000, 1_024, 1_025].map(|hour| counts(&database, &written, hour));
-        assert_eq!(by_hour, [(0, 0), (1, 0), (1, 1), (0, 0)]);
+        assert_eq!(by_hour, [0, 1, 1, 0]);
         for (points, now_ns, expected) in [(100, 0, 0), (1, 0, 1), (1, WRITTEN_FOR_NS, 0)] {
             written.update([(group.id, points)].into(), now_ns);
-            assert_eq!(counts(&database, &written, 2_000), (expected, 0));
+            assert_eq!(counts(&database, &written, 2_000), expected);
         }
         let (backfill, stop) = (
             Scope { written_groups: vec![group.id], ..Scope::default() },
@@ -130,6 +124,6 @@ mod tests {
             |scope: &Scope, hour: i64| scope.renewed(stop, hour * HOUR).map(|it| it.groups_until / HOUR);
         assert_eq!([2_000, 2_001].map(|hour| renewal(&backfill, hour)), [None, Some(2_002)]);
         assert_eq!(renewal(&Scope::default(), 2_001), None);
-        assert_eq!([2_000, 2_001].map(|hour| counts(&database, &written, hour)), [(1, 0), (0, 0)]);
+        assert_eq!([2_000, 2_001].map(|hour| counts(&database, &written, hour)), [1, 0]);
     }
 }
