@@ -124,7 +124,9 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
             "lastModified": 0,
         }));
     }
-    left_out_metadata(unscoped).iter().for_each(|text| outln!("left out: {text}"));
+    let mut scoped = unscoped.clone();
+    scoped.databases.clone_from(&meta.databases);
+    left_out_metadata(&scoped).iter().for_each(|text| outln!("left out: {text}"));
     let inner = to_influxdb_meta(unscoped)?.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
