@@ -83,8 +83,8 @@ kinds! {
     ContinuousQueryFailing = "continuous_query_failing", Warning, "a continuous query is failing",
         "SHOW DIAGNOSTICS FOR 'continuous_queries' has the query and its error";
     SeriesLimit = "series_limit", Warning, "a series limit needs attention",
-        "if a node failed to count, fix the other problems; otherwise see SHOW SERIES LIMITS, fix the sender, \
-         and drop the series or raise the limit";
+        "if a node failed to count, fix the other problems; otherwise see SHOW SERIES LIMITS, fix the \
+         sender, and drop the series or raise the limit";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
 }

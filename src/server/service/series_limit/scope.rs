@@ -82,7 +82,7 @@ impl Scope {
         }
     }
 
-    /// Returns `stop` with a later expiry, if half of its time is over and this node still writes to its groups.
+    /// Returns `stop` with a later expiry, if it is half over and this node still writes to its groups.
     pub(super) fn renewed(&self, stop: &Stop, now: i64) -> Option<Stop> {
         let groups_until = now.saturating_add(WRITTEN_FOR_NS as i64);
         let is_due = groups_until.saturating_sub(stop.groups_until) > WRITTEN_FOR_NS as i64 / 2;
