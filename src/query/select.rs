@@ -4,11 +4,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use tidemark_engine::data::Column;
-use tidemark_influxql::ast::{Fill, SelectStatement};
+use tidemark_influxql::ast::{BinaryOp, Expr, Fill, SelectStatement};
 use tidemark_model::FieldType;
 
 use super::bind::bind;
-use super::compile::walk::statement_calls_any;
+use super::compile::columns::field_name;
+use super::compile::walk::{contains, statement_calls_any};
 use super::compile::{Dialect, Syntax, compile, compile_in};
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result, bail};
@@ -90,8 +91,25 @@ pub(crate) async fn prepare<D: DataSource>(
     if context.wants_advice {
         advice.extend(Box::pin(advise_on_date_parts(&bound.select, &context.query)).await);
     }
-    let may_have_new_types = compiled.dialect == Dialect::Extended && statement.subqueries().next().is_some();
+    let may_have_new_types = statement.target.is_some()
+        && compiled.dialect == Dialect::Extended
+        && changes_types_in_influxql(statement);
     Ok((plan, Annotations { time_name: compiled.time_name, advice, may_have_new_types, warning: None }))
+}
+
+/// Returns whether InfluxQL may give a subquery's column another type: that of a quotient, or of a column with
+/// the same name.
+fn changes_types_in_influxql(statement: &SelectStatement) -> bool {
+    let is_quotient = |it: &Expr| {
+        matches!(it, Expr::Binary(it) if it.op == BinaryOp::Divide)
+            || matches!(Function::of(it), Some((Function::Pow, _)))
+    };
+    statement.subqueries().any(|inner| {
+        let names = hashbrown::HashSet::<_>::from_iter(inner.fields.iter().map(field_name));
+        names.len() < inner.fields.len()
+            || inner.fields.iter().any(|it| contains(&it.expr, &is_quotient))
+            || changes_types_in_influxql(inner)
+    })
 }
 
 fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {

@@ -14,7 +14,7 @@ use super::types::Type;
 use crate::compile::constants::TimeContext;
 use crate::compile::date_part::part_of;
 use crate::compile::nested::period_of;
-use crate::compile::walk::has_aggregate;
+use crate::compile::walk::{contains, has_aggregate};
 use crate::compile::{Dialect, Syntax, is_literal};
 use crate::error::{QueryError, Result, bail};
 use crate::functions::table::{Class, Function};
@@ -222,10 +222,13 @@ impl Scope<'_> {
             _ => {
                 let mut argument = self.bind_expr(written, at.in_expression()).await?;
                 // Without ELSE, the previous value would hold through the points that match no WHEN.
-                let lacks_else =
-                    written.unparenthesized().arguments_of(CASE).is_some_and(|it| it.len() % 2 == 0);
-                if function == Function::TimeWeightedSum && lacks_else && argument.kind.is_number() {
-                    argument.args.push(Typed::leaf(Node::Integer(0), Type::Integer));
+                let lacks_else = |it: &Expr| it.arguments_of(CASE).is_some_and(|it| it.len() % 2 == 0);
+                if function == Function::TimeWeightedSum
+                    && argument.kind.is_number()
+                    && contains(written, &lacks_else)
+                {
+                    let (kind, zero) = (exact_type(&argument), Typed::leaf(Node::Integer(0), Type::Integer));
+                    argument = Typed { kind, ..Typed::call(Function::Coalesce, vec![argument, zero]) };
                 }
                 let reads_all_rows = match &self.sources[..] {
                     [Source::Subquery(inner, _)] => {

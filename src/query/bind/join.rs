@@ -133,7 +133,14 @@ impl Scope<'_> {
 
     /// Marks the inputs of the columns that compute with several members as
     /// [repeated](InputColumn::is_repeated). The `total` of one member would count each repetition.
-    pub(super) fn mark_repeated(&mut self, having: Option<&Typed>, keys: &mut [(SeriesKey<Typed>, bool)]) {
+    ///
+    /// The hidden columns, from index `returned` on, select among such results, so they are marked too.
+    pub(super) fn mark_repeated(
+        &mut self,
+        returned: usize,
+        having: Option<&Typed>,
+        keys: &mut [(SeriesKey<Typed>, bool)],
+    ) {
         let keys = keys.iter_mut().filter_map(|key| match &mut key.0 {
             SeriesKey::Value(value) => Some(value),
             _ => None,
@@ -146,6 +153,9 @@ impl Scope<'_> {
             if has_several_members(comparison.outputs().map(|at| &self.fields[at])) {
                 compared.extend(comparison.outputs());
             }
+        }
+        if !compared.is_empty() || self.fields.iter().any(|it| has_several_members([it])) {
+            compared.extend(returned..self.fields.len());
         }
         for (at, column) in self.fields.iter_mut().chain(keys).enumerate() {
             if !compared.contains(&at) && !has_several_members([&*column]) {

@@ -100,7 +100,7 @@ fn bind_level<'a>(
         };
         let ranks_rows = std::mem::take(&mut scope.is_ranking_rows);
         if !scope.joined.is_empty() {
-            scope.mark_repeated(having.as_ref(), &mut series_order);
+            scope.mark_repeated(returned, having.as_ref(), &mut series_order);
         }
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());

@@ -39,7 +39,9 @@ impl History {
     pub(crate) fn of_tag(value: &[u8], context: &QueryContext) -> Self {
         let mut history =
             Self { string_bytes_max: value.len(), ..Self::new(FieldType::String, true, context) };
-        history.changes.push(i64::MIN, Some(Value::String(value.to_vec())).filter(|_| !value.is_empty()));
+        if !value.is_empty() {
+            history.changes.push(i64::MIN, Some(Value::String(value.to_vec())));
+        }
         history
     }
 
@@ -91,7 +93,7 @@ pub(crate) struct SeriesCondition<'a> {
 }
 
 impl SeriesCondition<'_> {
-    /// Returns whether the series has no value for some field, so that a result of 0 would mislead.
+    /// Returns whether the series has no value for some field or tag, so that a result of 0 would mislead.
     pub(crate) fn lacks_field(&self) -> bool {
         self.histories.iter().any(|it| it.changes.times.len() == 1)
     }

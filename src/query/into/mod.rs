@@ -377,7 +377,7 @@ mod tests {
                      GROUP BY time(1w)";
         assert_eq!(written(&source, query, None), "k r=Integer(2) 0|k r=3.5) 604800000000000");
         write(&mut source, "db", "", 1, "k f=0.5 0");
-        let query = "max(n) AS f INTO k FROM (SELECT n FROM m WHERE n IS NOT NULL) WHERE time < 1w";
+        let query = "max(n) AS f INTO k FROM (SELECT n, n FROM m WHERE n IS NOT NULL) WHERE time < 1w";
         assert_eq!(written(&source, query, None), "k f=5 1");
     }
 

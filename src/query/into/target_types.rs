@@ -1,7 +1,7 @@
 //! Keeps INTO writing to the fields whose type the extended dialect has corrected.
 //!
 //! In release 0.2.0, a subquery could change the type of a number, above all by truncating a quotient. The
-//! stored field refuses the correct type until its next shard group. So an extended statement with a subquery
+//! stored field refuses the correct type until its next shard group. So a statement with such a subquery
 //! writes each number in the numeric type that its field already has there.
 
 use std::collections::BTreeMap;

@@ -78,7 +78,9 @@ impl Planner<'_> {
                 Node::DatePart(LocalPart(part, _)) => {
                     Some(types.len() + select.date_parts.iter().position(|it| it == part)?)
                 }
-                _ => expr.function().map(|_| Some(positions[expr]))?,
+                _ => {
+                    expr.function().map(|_| Some(positions[expr]).filter(|_| !select.is_always_null(expr)))?
+                }
             }))
         };
         for field in &fields {

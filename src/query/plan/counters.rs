@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::Expr as ScanExpr;
 use tidemark_influxql::ast::{BinaryOp, balanced_tree};
@@ -111,7 +112,11 @@ impl BoundSelect {
         let terms = condition.iter().flat_map(|it| it.operands(BinaryOp::And)).cloned();
         let (on_time, others) = terms.partition(|term| {
             let resolution = term.date_parts().map(|part| part.resolution()).min();
-            resolution.is_some_and(|it| it >= resolution_min) && term.columns().next().is_none()
+            // A test such as `date_part('minute', time) = 0` thins out the points of an integral.
+            let is_sample = call.function() == Some(Function::ScheduledIntegral)
+                && term.node == Node::Binary(BinaryOp::Equal)
+                && term.date_parts().all(|part| part.resolution() < DatePart::Hour.resolution());
+            resolution.is_some_and(|it| it >= resolution_min) && term.columns().next().is_none() && !is_sample
         });
         let conjunction =
             |terms| balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right));

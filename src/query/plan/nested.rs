@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 use tidemark_engine::scan::filter::IntegerDivision;
+use tidemark_engine::scan::request::Expr as ScanExpr;
 use tidemark_influxql::ast::Fill;
 
 use super::eval::ColumnExpr;
@@ -11,6 +12,7 @@ use super::operators::{Operator, PartKind};
 use super::planner::Planner;
 use super::tree::{Output, Plan};
 use crate::bind::tree::{BoundSelect, BoundSource, InputColumn, Node, Relation, Typed};
+use crate::bind::types::Type;
 use crate::error::Result;
 use crate::functions::shift::Shift;
 use crate::functions::table::{Class, Function};
@@ -44,6 +46,11 @@ impl Typed {
 }
 
 impl BoundSelect {
+    /// Returns whether an input has no type and no fill. Its column of floats would not match a string.
+    pub(super) fn is_always_null(&self, input: &Typed) -> bool {
+        input.kind == Type::Unknown && !matches!(self.fill, Fill::Integer(_) | Fill::Number(_))
+    }
+
     pub(super) fn has_totals(&self) -> bool {
         self.is_combined && self.fields.iter().flat_map(Typed::calls).any(Typed::is_total)
     }
@@ -138,7 +145,11 @@ impl Planner<'_> {
             let mut field = field.clone();
             field
                 .replace(&mut |it| is_operand(it).then(|| Typed::leaf(Node::Output(positions[it]), it.kind)));
-            let output = ColumnExpr::compile(&field, IntegerDivision::Float, &mut |_| None)?;
+            let mut absent = |it: &Typed| {
+                (matches!(it.node, Node::Output(_)) && self.select.is_always_null(it))
+                    .then(|| ScanExpr::column(None))
+            };
+            let output = ColumnExpr::compile(&field, IntegerDivision::Float, &mut absent)?;
             plan.outputs.push(Output::Computed(Box::new(output)));
             self.consume_cpu_budget(3).await?;
         }

@@ -30,6 +30,7 @@ fn condition_selects_steps_by_the_state_that_held_during_them() {
             ),
             ("increase(kwh, mode = 'heat') FROM p WHERE h = 'b'", EMPTY),
             ("increase(kwh, date_part('second', time) / 25 = 1) FROM p WHERE h = 'a'", "[[0,6"),
+            ("increase(kwh, typo = 'heat') FROM p", EMPTY),
             ("rate(kwh, 10s, mode = 'heat') FROM p", "[[0,1.5"),
             ("increase(kwh, date_part('second', time) < 25) FROM p", "[[0,1"),
             ("increase(k, m = 'heat') FROM (SELECT kwh AS k, mode AS m FROM p)", "[[0,3"),
@@ -62,6 +63,10 @@ fn time_weighted_sum_holds_values_up_to_their_age() {
             ("time_weighted_sum(w, 10s, 20s) FROM m WHERE time < 110s", "[[0,52"),
             ("time_weighted_sum(CAST(up AS integer), 1s) FROM m WHERE time < 105s", "[[0,15"),
             ("time_weighted_sum(CASE WHEN up THEN 1 END, 1s) FROM m WHERE time < 105s", "[[0,15"),
+            (
+                "time_weighted_sum(CASE WHEN up THEN w END / 10, 1s) FROM m WHERE time < 105s AND h = 'a'",
+                "[[0,10",
+            ),
             ("time_weighted_sum(w, 5) FROM m", "must be positive durations"),
         ],
     );
@@ -72,6 +77,10 @@ fn integral_counts_only_the_selected_time() {
     check(
         "m v=0 0\nm v=40 40",
         &[
+            (
+                "integral(v) FROM m WHERE date_part('second', time) % 20 = 0 AND date_part('dow', time) = 4",
+                "[[0,800",
+            ),
             ("integral(v) FROM m WHERE date_part('second', time) % 20 = 0", "[[0,800"),
             (
                 "integral(v) FROM m WHERE date_part('hour', time) = 0 AND date_part('second', time) < 10",
@@ -96,6 +105,8 @@ fn lag_returns_the_previous_value_of_the_series() {
             ("v, lag(h) AS p FROM m HAVING p = 'a'", "[[20,4,\"a\""),
             ("count(p) FROM (SELECT v, lag(h) AS p FROM m) GROUP BY date_part('hour', time)", "[[0,2,0"),
             ("v, (time - lag(time)) / 1s FROM m LIMIT 2", "[[0,1,null],[20,4,20"),
+            ("coalesce(gone, s), lag(v) FROM m LIMIT 1", "[[0,\"on\",null"),
+            ("coalesce(last(gone), last(s)), increase(v) FROM m", "[[0,\"off\",5"),
             ("lag(lag(v)) FROM m OFFSET 2", "[[30,1"),
             ("lag(sum(v)) FROM m WHERE time < 30s GROUP BY time(10s)", "[[0,null],[10,1],[20,1"),
             (&format!("{}sqrt(v){} FROM m LIMIT 1", "lag(".repeat(30), ")".repeat(30)), "[[0,null"),
