@@ -4,6 +4,8 @@ The input has a row per point, and is not yet limited to the time range. The out
 (the name), the grouped tags, `t`, `pN` for each grouped date part, and `aN` for each call.
 """
 
+import re
+
 from .model import ALL_TIME, COUNTERS, DAY, SCHEDULED, Call, Expr, Query
 from .oracle import Oracle, has_period, part_sql, resolution
 
@@ -33,6 +35,21 @@ TRANSFORMATIONS = {
 
 def conjunction(terms: list[Expr]) -> str:
     return " AND ".join(term.sql for term in terms) or "true"
+
+
+def and_terms(condition: Expr) -> list[Expr]:
+    """Splits a condition on date parts. The generator nests AND and OR only in the right operand."""
+    pattern = re.compile(r"\((.*?) (AND|OR) (.*)\)")
+    text, sql = pattern.fullmatch(condition.influxql), pattern.fullmatch(condition.sql)
+    if not text or not sql or text[2] == "OR":
+        return [condition]
+    return [Expr(text[1], sql[1]), *and_terms(Expr(text[3], sql[3]))]
+
+
+def is_sample(term: Expr) -> bool:
+    """Returns whether a term selects one minute or second, and thus removes the points of an integral."""
+    is_equality = re.fullmatch(r"date_part\('\w+', time\) (= \d+|IN \(\d+\))", term.influxql)
+    return bool(is_equality) and not has_period(term)
 
 
 def selected(query: Query) -> str:
@@ -164,21 +181,25 @@ class Aggregation:
                 {self.in_window} AND old_t IS NOT NULL AND chosen IS NOT NULL GROUP BY ALL)
             WHERE total IS NOT NULL GROUP BY ALL"""
 
-    def slots(self) -> str:
-        """Returns the intervals from `slot_lo` to `slot_hi` that the schedule selects."""
-        step = resolution(self.query.schedule)
+    def slots(self, schedule: list[Expr]) -> str:
+        """Returns the intervals from `slot_lo` to `slot_hi` that a schedule selects."""
+        step = resolution(schedule)
         return f"""
             SELECT t slot_lo, t + {step} slot_hi
             FROM range({self.start // step * step}, {self.end}, {step}) r(t)
-            WHERE {conjunction(self.query.schedule)}"""
+            WHERE {conjunction(schedule)}"""
 
     def integral(self, number: int, call: Call) -> str:
         """Cuts the line between two points of a group into pieces, each within a window and a slot."""
         in_range = "true" if self.query.subquery else f"t >= {self.start} AND t < {self.end}"
+        terms = [term for condition in self.query.schedule for term in and_terms(condition)]
+        sampled = conjunction([term for term in terms if is_sample(term)])
+        slots = self.slots([term for term in terms if not is_sample(term)])
         lines = f"""
             SELECT *, lead(t) OVER w next_t, lead(v) OVER w next_v
             FROM (SELECT {self.keys}, t, ({call.argument.sql})::DOUBLE AS v FROM ({self.source}))
-            WHERE v IS NOT NULL AND {in_range} WINDOW w AS (PARTITION BY {self.keys} ORDER BY t)"""
+            WHERE v IS NOT NULL AND {in_range} AND {sampled}
+            WINDOW w AS (PARTITION BY {self.keys} ORDER BY t)"""
         middle = "v + (next_v - v) * ((piece_lo - t) + (piece_hi - t)) / 2 / (next_t - t)"
         return f"""
             SELECT {self.keys}, lo AS t, fsum(area) / {call.parameter}e9 a{number} FROM (
@@ -187,7 +208,7 @@ class Aggregation:
                 FROM (
                     SELECT *, greatest(t, lo) part_lo, least(next_t, hi) part_hi
                     FROM ({lines}) JOIN {self.windows} ON t < hi AND next_t > lo)
-                JOIN ({self.slots()}) ON slot_lo < part_hi AND slot_hi > part_lo)
+                JOIN ({slots}) ON slot_lo < part_hi AND slot_hi > part_lo)
             GROUP BY ALL"""
 
     def thinned_integral(self, number: int, call: Call) -> str:
@@ -217,7 +238,8 @@ class Aggregation:
             CASE WHEN lead(t) OVER w < {end} THEN lead(t) OVER w
             WHEN t >= {self.forecast_start} THEN {forecast_end} ELSE {self.now} END"""
         ends = [following, *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
-        slots = self.slots() if query.schedule else f"SELECT {self.start} slot_lo, {end} slot_hi"
+        whole_range = f"SELECT {self.start} slot_lo, {end} slot_hi"
+        slots = self.slots(query.schedule) if query.schedule else whole_range
         divisor = "sum(held)" if call.function == "time_weighted_mean" else f"{call.parameter}e9"
         return f"""
             SELECT {self.keys}, lo AS t, sum(v::DOUBLE * held) / {divisor} a{number} FROM (

@@ -103,6 +103,14 @@ def step_condition(expressions: Expressions, query: Query, fields: list[Expr], t
     return expressions.condition(random.choice(operands), operands)
 
 
+def as_argument(query: Query, value: Expr) -> Expr:
+    """Limits an expression to the points that have any of its fields. All rows of computed results count."""
+    if any(inner.calls or inner.lags for inner in query.levels[1:]):
+        return value
+    present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
+    return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")
+
+
 def add_call(random: Random, query: Query, function: str, argument: Expr, steps: Expr | None = None) -> Expr:
     """Adds a call to a query, and returns an expression for its result. `steps` is a counter's condition."""
     parameter, age, tolerance, suffix = 1, 0, 0.0, ""
@@ -120,9 +128,9 @@ def add_call(random: Random, query: Query, function: str, argument: Expr, steps:
         suffix += f", {tolerance}" if suffix or function == "increase" else f", 1s, {tolerance}"
     if steps:
         suffix += f", {steps.influxql}"
-    if function == "time_weighted_sum" and re.fullmatch("CASE(?!.* ELSE ).*", argument.influxql):
-        # ELSE 0 is implied. The SQL may have another CASE around this one.
-        argument = replace(argument, sql=argument.sql.replace(" END", " ELSE 0 END", 1))
+    if function == "time_weighted_sum" and argument.influxql.count("CASE") > argument.influxql.count("ELSE"):
+        # A point that matches no WHEN ends the held value.
+        argument = as_argument(query, replace(argument, sql=f"coalesce({argument.sql}, 0)"))
     call = Call(function, argument, parameter, age, tolerance, steps)
     if call not in query.calls:
         query.calls.append(call)

@@ -6,7 +6,7 @@ from random import Random
 
 from . import data
 from .aggregates import FUNCTIONS
-from .calls import AGES, add_call, transform
+from .calls import AGES, add_call, as_argument, transform
 from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived, add_lag
 from .expressions import combine, date_part, group_tag, square_root, tag
 from .influxql import uses, uses_extension
@@ -122,14 +122,6 @@ def may_be_refused(query: Query, having: Expr) -> bool:
 def qualify(field: Expr, measurement: str) -> Expr:
     sql = f"CASE WHEN m = '{measurement}' THEN {field.sql} END"
     return replace(field, influxql=f"{measurement}.{field.influxql}", sql=sql)
-
-
-def as_argument(query: Query, value: Expr) -> Expr:
-    """Limits an expression to the points that have any of its fields. All rows of computed results count."""
-    if any(inner.calls or inner.lags for inner in query.levels[1:]):
-        return value
-    present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
-    return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")
 
 
 class Generator:
@@ -397,7 +389,10 @@ class Generator:
             argument = query.calls[0].argument
         elif query.fill != "carry" and self.chance(0.12):
             others = source_tags(query) + self.some_parts(query)
-            argument = as_argument(query, self.expressions.case(argument, fields, others, numeric=True))
+            argument = self.expressions.case(argument, fields, others, numeric=True)
+            if self.advanced(0.3):
+                argument = self.expressions.formula(argument, fields)
+            argument = as_argument(query, argument)
         elif query.fill != "carry" and self.advanced(0.18):
             if not query.subquery and self.chance(0.2):
                 text = self.random.choice([MIXED, stored_field("txt")])
@@ -444,7 +439,7 @@ class Generator:
             first = self.call(query) if hidden else self.random.choice(operands + results)
             if lags and first not in operands and self.advanced(0.25):
                 first = self.lag(query, first)
-            first = first if first in operands else with_repetition(query, first)
+            first = first if first in operands else with_repetition(query, first, is_hidden=True)
             query.having = self.expressions.condition(first, operands)
             if may_be_refused(query, query.having):
                 query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])

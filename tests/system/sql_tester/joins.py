@@ -36,8 +36,11 @@ def is_single_total(query: Query, column: str) -> bool:
     return len(measurements(query, calls(query, query.derived[int(column[1:])].value.sql))) < 2
 
 
-def with_repetition(query: Query, output: Expr) -> Expr:
-    """Makes an output that computes with several measurements read repeated copies of its inputs."""
+def with_repetition(query: Query, output: Expr, is_hidden: bool = False) -> Expr:
+    """Makes an output that computes with several measurements read repeated copies of its inputs.
+
+    A hidden output, which only HAVING reads, does so too if any column computes with several measurements.
+    """
 
     def copy(value: Expr) -> Expr:
         return replace(value, sql=RESULT.sub(copy_result, value.sql))
@@ -59,7 +62,8 @@ def with_repetition(query: Query, output: Expr) -> Expr:
         return f"d{len(query.derived) - 1}"
 
     may_lack_tags = any(name in MISSING_TAGS for name in query.measurements)
-    has_several = len(measurements(query, calls(query, output.sql))) > 1
+    outputs = [output, *query.columns.values()] if is_hidden else [output]
+    has_several = any(len(measurements(query, calls(query, value.sql))) > 1 for value in outputs)
     return copy(output) if may_lack_tags and has_several else output
 
 
