@@ -18,6 +18,8 @@ use super::history::{Growth, History};
 
 /// A tag is not blamed if there are this many new measurements for each of its new values.
 const NAMES_PER_VALUE_MAX: f64 = 8.0;
+/// After this many stops of single measurements, the next that comes with new names also stops those.
+const REPEATED_STOPS_MIN: usize = 2;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -54,6 +56,15 @@ pub(super) fn decide(limit: &SeriesLimit, census: &Census, history: &History) ->
         let all_series = || Stop::new(Vec::new(), Some(Vec::new()), census.total);
         let stop = shared_cause(limit, census, recent, &oversized);
         stops.extend(stop.or_else(|| (is_overgrown || !oversized.is_empty()).then(all_series)));
+    }
+    // Each job with an ID in its name is stopped only once it is complete, so the open series never grow.
+    let stopped = limit.stops.iter().filter(|stop| stop.kind() == StopKind::Measurement).count();
+    if stopped >= REPEATED_STOPS_MIN
+        && recent.measurements > 0.0
+        && limit.room_for(StopKind::NewMeasurements) > 0
+        && stops.last().is_some_and(|stop| stop.kind() == StopKind::Measurement)
+    {
+        stops.push(Stop::new(Vec::new(), None, counts.measurements));
     }
     if stops.is_empty() { Decision::Keep } else { Decision::Add(stops) }
 }

@@ -93,6 +93,15 @@ fn measurements_that_cause_the_growth_are_stopped() {
 }
 
 #[test]
+fn succession_of_large_measurements_is_stopped() {
+    let mut model = Model::new();
+    for job in 0..12 {
+        model.step(expand(&format!("job{job},cpu=#"), 0, 600));
+    }
+    assert!(model.keys.len() <= 3_000, "{} series with {:?}", model.keys.len(), model.stops());
+}
+
+#[test]
 fn second_stop_needs_another_explosion() {
     let stopped: &[u64] = &[100, 3_000];
     check(&[stopped, stopped, &[400, 9_000]], &["http/id"], "a neighbor grows");
