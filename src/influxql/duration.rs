@@ -149,9 +149,11 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(parse_duration(text), Ok(expected), "{text}");
         }
-        for text in ["", "1", "s", "1x", "1y", "h1", "1h2", "99999999999999999999s"] {
+        for text in ["", "1", "s", "1x", "h1", "1h2", "99999999999999999999s"] {
             assert_eq!(parse_duration(text), Err(ParseError::new(INVALID)), "{text}");
         }
+        let years = format!("{INVALID}: years differ in length, so write 730d");
+        assert_eq!(parse_duration("2y"), Err(ParseError::new(years)));
         let overflow = "overflowed duration 15251w: choose a smaller duration or INF";
         assert_eq!(parse_duration("15251w"), Err(ParseError::new(overflow)));
     }

@@ -97,8 +97,8 @@ pub(crate) async fn prepare<D: DataSource>(
     Ok((plan, Annotations { time_name: compiled.time_name, advice, may_have_new_types, warning: None }))
 }
 
-/// Returns whether InfluxQL may give a subquery's column another type: that of a quotient, or of a column with
-/// the same name.
+/// Returns whether InfluxQL may give a subquery's column another type: that of a quotient, or of a column
+/// with the same name.
 fn changes_types_in_influxql(statement: &SelectStatement) -> bool {
     let is_quotient = |it: &Expr| {
         matches!(it, Expr::Binary(it) if it.op == BinaryOp::Divide)

@@ -108,7 +108,8 @@ fn join_repeats_a_measurement_that_lacks_a_tag() {
         let costs = Vec::from_iter(query_chunks(&source, &query).0.into_iter().map(|it| it.0 + &it.2[0]));
         assert_eq!(costs, ["oven2", "pump5"], "{query}");
     }
-    let cheap = "SELECT sum(energy.kwh) * mean(price.eur) FROM energy, price GROUP BY device HAVING max(price.eur) < 1";
+    let cheap = "SELECT sum(energy.kwh) * mean(price.eur) FROM energy, price GROUP BY device \
+                 HAVING max(price.eur) < 1";
     assert_eq!(query_chunks(&source, cheap).0.len(), 2);
     let single = "SELECT increase(energy.kwh) * mean(price.eur) FROM energy, price GROUP BY device";
     assert_eq!(values(&source, single), EMPTY, "a price alone makes no series");

@@ -87,7 +87,8 @@ fn integral_counts_only_the_selected_time() {
                 "[[0,50",
             ),
             (
-                "integral(v) FROM m WHERE date_part('hour', time) + date_part('second', time) >= 10 ORDER BY time DESC",
+                "integral(v) FROM m WHERE date_part('hour', time) + date_part('second', time) >= 10 \
+                 ORDER BY time DESC",
                 "[[0,750",
             ),
         ],
