@@ -2,6 +2,7 @@
 
 pub mod client;
 pub mod clock;
+pub mod link;
 pub mod load;
 pub mod network;
 pub mod node;

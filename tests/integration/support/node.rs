@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use super::link::{Link, Side};
 use super::{Client, Reply, free_port};
 
 /// Maximum time to wait for startup.
@@ -74,6 +75,26 @@ impl Node {
         {
             std::thread::sleep(Duration::from_millis(10));
         }
+        node
+    }
+
+    /// Starts a cluster node on one side of `link`. Every connection to its RPC port crosses the link.
+    /// `configuration` must not have a `[nodes] shared-secret`.
+    pub fn start_behind(link: &Link, side: Side, join_address: &str, configuration: &str) -> Self {
+        let (port, join_address) = (free_port(), join_address.to_owned());
+        link.relay(&format!("127.0.0.2:{port}"), &format!("127.0.0.1:{port}"), side);
+        let mut node = Self::stopped(configuration);
+        node.bind_address = format!("127.0.0.2:{port}");
+        node.prepare = Box::new(move |command| {
+            // A node that binds 127.0.0.1 advertises that address, whatever its `hostname`. With the IPv6
+            // form of the same address, it advertises the relay, and requires a secret.
+            command
+                .env("TIDEMARK_BIND_ADDRESS", format!("[::ffff:127.0.0.1]:{port}"))
+                .env("TIDEMARK_HOSTNAME", "127.0.0.2")
+                .env("TIDEMARK_NODES_SHARED_SECRET", "the shared secret of the nodes behind a relay")
+                .env("TIDEMARK_JOIN", &join_address);
+        });
+        node.restart();
         node
     }
 

@@ -1,8 +1,8 @@
 //! The simulated network: in-memory pipes driven by a seed.
 //!
 //! Bytes arrive in order, in chunks of random size. Reads and writes may spuriously return `Pending`, and a
-//! pipe may be cut after a given number of bytes. There is one thread and no clock, so a delay is just an
-//! extra poll. Simulated nodes connect through a [`Network`].
+//! pipe may be cut after a given number of bytes. Such a delay is just an extra poll. Simulated nodes
+//! connect through a [`Network`], whose links take time only if they have a [`Wire`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,10 +16,13 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use super::{BoxStream, Connecting, Connector, Listener, Peer, Stream};
 
 mod network;
+mod wire;
 
 use network::Link;
+use wire::Transit;
 
 pub use network::{HostConnector, Network};
+pub use wire::{Timer, Wire};
 
 /// Bytes buffered per direction before a writer blocks, like a socket's send buffer.
 const PIPE_BYTES_MAX: usize = 64 << 10;
@@ -44,6 +47,8 @@ impl Default for Faults {
 #[derive(Default)]
 struct Direction {
     bytes: VecDeque<u8>,
+    /// Covers the end of `bytes` that cannot be read yet.
+    transit: Transit,
     bytes_sent: u64,
     /// Closed in an orderly way. Buffered bytes can still be read.
     is_closed: bool,
@@ -96,7 +101,7 @@ impl ConnectionState {
 
 /// One end of a simulated connection.
 pub struct Pipe {
-    wire: Rc<RefCell<ConnectionState>>,
+    state: Rc<RefCell<ConnectionState>>,
     /// The direction this end writes to; it reads from the other.
     side: usize,
     peer: Peer,
@@ -108,22 +113,23 @@ pub fn pair(seed: u64, faults: Faults) -> (Pipe, Pipe) {
 }
 
 fn pair_over(seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> (Pipe, Pipe) {
-    let wire = Rc::new(RefCell::new(ConnectionState {
+    let state = Rc::new(RefCell::new(ConnectionState {
         directions: Default::default(),
         links,
         faults,
         rng_state: seed,
     }));
-    let client = Pipe { wire: Rc::clone(&wire), side: 0, peer: Peer::Simulated(seed) };
-    (client, Pipe { wire, side: 1, peer: Peer::Simulated(seed) })
+    let client = Pipe { state: Rc::clone(&state), side: 0, peer: Peer::Simulated(seed) };
+    (client, Pipe { state, side: 1, peer: Peer::Simulated(seed) })
 }
 
 impl Pipe {
     /// Cuts both directions. Buffered bytes are lost, and both ends get errors.
     pub(crate) fn cut(&self) {
-        for direction in &mut self.wire.borrow_mut().directions {
+        for direction in &mut self.state.borrow_mut().directions {
             direction.is_cut = true;
             direction.bytes.clear();
+            direction.transit = Transit::default();
             direction.wake();
         }
     }
@@ -131,8 +137,8 @@ impl Pipe {
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        let mut wire = self.wire.borrow_mut();
-        for direction in &mut wire.directions {
+        let mut state = self.state.borrow_mut();
+        for direction in &mut state.directions {
             direction.is_closed = true;
             direction.wake();
         }
@@ -149,34 +155,37 @@ impl Stream for Pipe {
     }
 
     fn is_broken(&self) -> bool {
-        let to = &self.wire.borrow().directions[self.side];
+        let to = &self.state.borrow().directions[self.side];
         to.is_cut || to.is_closed
     }
 }
 
 impl AsyncRead for Pipe {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let mut wire = self.wire.borrow_mut();
-        if wire.should_delay() {
+        let mut state = self.state.borrow_mut();
+        if state.should_delay() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if !wire.is_open(1 - self.side, cx) {
+        if !state.is_open(1 - self.side, cx) {
             return Poll::Pending;
         }
-        let max_len = wire.chunk_len(buffer.len());
-        let from = &mut wire.directions[1 - self.side];
+        let max_len = state.chunk_len(buffer.len());
+        let from = &mut state.directions[1 - self.side];
         if from.is_cut {
             return Poll::Ready(Err(connection_reset_error()));
         }
-        if from.bytes.is_empty() {
-            if from.is_closed {
+        from.transit.advance();
+        let arrived = from.bytes.len() - from.transit.bytes();
+        if arrived == 0 {
+            if from.is_closed && from.bytes.is_empty() {
                 return Poll::Ready(Ok(0));
             }
+            from.transit.wake_on_arrival(cx);
             from.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = max_len.min(from.bytes.len());
+        let count = max_len.min(arrived);
         for (slot, byte) in buffer.iter_mut().zip(from.bytes.drain(..count)) {
             *slot = byte;
         }
@@ -187,28 +196,32 @@ impl AsyncRead for Pipe {
 
 impl AsyncWrite for Pipe {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        let mut wire = self.wire.borrow_mut();
-        if wire.should_delay() {
+        let mut state = self.state.borrow_mut();
+        if state.should_delay() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let max_len = wire.chunk_len(buffer.len());
-        let cut_after = wire.faults.cut_after_bytes;
-        let to = &mut wire.directions[self.side];
+        let max_len = state.chunk_len(buffer.len());
+        let cut_after = state.faults.cut_after_bytes;
+        let wire = state.links.as_ref().and_then(|links| links[self.side].wire());
+        let to = &mut state.directions[self.side];
         if to.is_cut || to.is_closed {
             return Poll::Ready(Err(connection_reset_error()));
         }
-        let free_bytes = PIPE_BYTES_MAX - to.bytes.len();
+        to.transit.advance();
+        let free_bytes = PIPE_BYTES_MAX.saturating_sub(to.bytes.len() - to.transit.flying_bytes());
         if free_bytes == 0 {
+            to.transit.wake_on_departure(cx);
             to.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let count = max_len.min(free_bytes);
         to.bytes.extend(&buffer[..count]);
+        to.transit.push(count, wire.as_ref());
         to.bytes_sent += count as u64;
         let should_cut = cut_after.is_some_and(|after| to.bytes_sent >= after);
         to.wake();
-        drop(wire);
+        drop(state);
         if should_cut {
             self.cut();
         }
@@ -220,8 +233,8 @@ impl AsyncWrite for Pipe {
     }
 
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut wire = self.wire.borrow_mut();
-        let to = &mut wire.directions[self.side];
+        let mut state = self.state.borrow_mut();
+        let to = &mut state.directions[self.side];
         to.is_closed = true;
         to.wake();
         Poll::Ready(Ok(()))

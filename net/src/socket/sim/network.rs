@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::{Connecting, Connector, Faults, PipeListener};
+use super::{Connecting, Connector, Faults, PipeListener, Wire};
 
 /// A network of simulated nodes. Cheap to clone.
 #[derive(Clone)]
@@ -27,6 +27,7 @@ struct Inner {
 pub(crate) struct Link {
     is_closed: Cell<bool>,
     waiting: RefCell<Vec<Waker>>,
+    wire: RefCell<Option<Wire>>,
 }
 
 impl Link {
@@ -38,8 +39,16 @@ impl Link {
         !self.is_closed.get()
     }
 
-    async fn wait_until_open(&self) {
+    pub(crate) fn wire(&self) -> Option<Wire> {
+        self.wire.borrow().clone()
+    }
+
+    /// Waits until the link is open, and an empty packet has crossed it.
+    async fn cross(&self) {
         poll_fn(|cx| if self.is_open(cx) { Poll::Ready(()) } else { Poll::Pending }).await;
+        if let Some(wire) = self.wire() {
+            wire.cross().await;
+        }
     }
 }
 
@@ -73,6 +82,12 @@ impl Network {
         link.waiting.take().into_iter().for_each(Waker::wake);
     }
 
+    /// Routes what one host sends to another through `wire`, also on open connections. With `None`, bytes
+    /// arrive at once. The reverse direction is unaffected.
+    pub fn set_wire(&self, from: IpAddr, to: IpAddr, wire: Option<&Wire>) {
+        self.link(from, to).wire.replace(wire.cloned());
+    }
+
     fn link(&self, from: IpAddr, to: IpAddr) -> Rc<Link> {
         Rc::clone(self.0.links.borrow_mut().entry((from, to)).or_default())
     }
@@ -90,7 +105,7 @@ impl Connector for HostConnector {
         Box::pin(async move {
             let links = [network.link(host, address.ip()), network.link(address.ip(), host)];
             for link in &links {
-                link.wait_until_open().await;
+                link.cross().await;
             }
             let listener = network.0.listeners.borrow().get(&address).cloned();
             let listener = listener.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
