@@ -36,8 +36,9 @@ pub trait Nodes: 'static {
         false
     }
 
-    /// Sends an RPC and waits up to `timeout` for the complete response. Dropping the future cancels a
-    /// read-only RPC on the peer. Other RPCs run to completion.
+    /// Sends an RPC and waits up to `timeout` for the complete response. For a method that always uses the
+    /// bulk lane, this is [`call_bulk`](Self::call_bulk). Dropping the future cancels a read-only RPC on the
+    /// peer. Other RPCs run to completion.
     fn call(
         &self,
         node: NodeId,
@@ -45,6 +46,25 @@ pub trait Nodes: 'static {
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>>;
+
+    /// Sends an RPC on the bulk lane, which never fills the queue of a narrow link. It fails only after
+    /// `timeout` without progress, whatever its size, so do not wrap it in another timeout. A response that
+    /// waits for the link reports progress about every two seconds, so `timeout` should be at least five.
+    fn call_bulk(
+        &self,
+        node: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
+        self.call(node, method, body, timeout)
+    }
+
+    /// Returns the monotonic time at which hints last arrived on any core: a write on the bulk lane was
+    /// stored, or was being received while no earlier one stood rejected. Returns `None` if none ever did.
+    fn hints_arrived_ns(&self) -> Option<u64> {
+        None
+    }
 
     /// Sends an RPC to an address instead of a node ID. A joining node, which is `NodeId(0)` until it has
     /// joined, uses this to contact its first peer.
@@ -73,7 +93,8 @@ pub trait Nodes: 'static {
     /// Sets the ID of this process, by which peers recognize it once it has been superseded.
     fn set_incarnation(&self, _: u64) {}
 
-    /// Sends an RPC with a streamed, flow-controlled response. `timeout` applies to each chunk.
+    /// Sends an RPC with a streamed, flow-controlled response. `timeout` limits the time that the reader
+    /// waits without progress.
     fn stream(
         &self,
         node: NodeId,
@@ -87,6 +108,15 @@ pub trait Nodes: 'static {
 pub trait ResponseStream {
     /// Returns the next chunk, or `None` at the end of the response.
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>>;
+
+    /// Returns a larger response window, in bytes, if the current one limits the speed of the stream. The
+    /// window is how much the stream may buffer, and starts at `RESPONSE_WINDOW_BYTES`.
+    fn wanted_window(&self) -> Option<u32> {
+        None
+    }
+
+    /// Grows the response window to `bytes`, for which the caller has charged memory.
+    fn set_window(&mut self, _bytes: u32) {}
 }
 
 /// A peer's health, as observed by this core.
