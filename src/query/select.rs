@@ -10,7 +10,7 @@ use tidemark_model::FieldType;
 use super::bind::bind;
 use super::compile::columns::field_name;
 use super::compile::walk::{contains, statement_calls_any};
-use super::compile::{Dialect, Syntax, compile, compile_in};
+use super::compile::{Dialect, Syntax};
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result, bail};
 use super::exec::PlanStream;
@@ -66,17 +66,12 @@ pub(crate) async fn prepare<D: DataSource>(
     context: &StatementContext,
 ) -> Result<(Plan, Annotations)> {
     context.query.yield_if_due().await?;
-    let mut compiled = compile(statement, context.now)?;
     let runs_in_scans = |it: Function| it.is_scalar() && it.syntax() == Syntax::Level5;
     if !source.has_exact_sums() && statement_calls_any(statement, runs_in_scans) {
         bail!("CAST, coalesce, IS NULL and date_trunc work only once all nodes are upgraded");
     }
-    let bound = loop {
-        match bind(Some(source), &compiled, &context.query, context.wants_advice).await? {
-            Some(bound) => break bound,
-            None => compiled = compile_in(Dialect::Extended, statement, context.now)?,
-        }
-    };
+    let bound = bind(Some(source), statement, context.now, &context.query, context.wants_advice).await?;
+    let compiled = bound.compiled;
     bound.type_error.map_or(Ok(()), Err)?;
     let support = ScanSupport {
         has_extended_scans: source.supports_extended_scans(),

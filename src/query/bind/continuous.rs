@@ -5,8 +5,8 @@ use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement};
 use tidemark_influxql::duration::DAY;
 
 use super::select::bind;
+use crate::compile::Syntax;
 use crate::compile::walk::{find_map, has_period, statement_calls_any, statement_has};
-use crate::compile::{Syntax, compile};
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
@@ -41,8 +41,7 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
     }
     // Without a schema, the binder waits for nothing.
     let context = QueryContext::new(Limits::default());
-    let bound = compile(statement, now).and_then(|select| block_on(bind(None, &select, &context, false)));
-    match bound {
+    match block_on(bind(None, statement, now, &context, false)) {
         Ok(_) => Ok(None),
         Err(error) if is_new_syntax => Err(error),
         Err(error) => Ok(Some(format!("this query cannot run: {error}"))),
@@ -63,10 +62,10 @@ pub async fn check_stored_types(
     let recent = Expr::binary(BinaryOp::Greater, Expr::var("time"), Expr::Time(now.saturating_sub(DAY)));
     let terms = statement.condition.as_deref().cloned().into_iter().chain([recent]);
     let condition = Expr::chain(BinaryOp::And, terms.collect()).map(Into::into);
-    let Ok(select) = compile(&SelectStatement { condition, ..statement.clone() }, now) else { return Ok(()) };
+    let statement = SelectStatement { condition, ..statement.clone() };
     // An unavailable shard is no reason to refuse the query.
-    let bound = bind(Some(source), &select, &QueryContext::new(limits), false).await;
-    bound.ok().flatten().and_then(|it| it.type_error).map_or(Ok(()), Err)
+    let bound = bind(Some(source), &statement, now, &QueryContext::new(limits), false).await;
+    bound.ok().and_then(|it| it.type_error).map_or(Ok(()), Err)
 }
 
 fn has_list(statement: &SelectStatement) -> bool {

@@ -48,8 +48,8 @@ impl Scope<'_> {
         let columns = fields.iter().map(|field| &field.expr).filter(|it| !references(it).iter().all(is_tag));
         let columns = Vec::from_iter(columns);
         if can_join && self.is_join(&columns) {
-            if self.dialect == Dialect::InfluxQl && self.outer.is_some() {
-                self.binder.has_wrong_dialect.set(true);
+            if self.outer.is_some() {
+                self.binder.has_joining_subquery.set(true);
             }
             self.dialect = Dialect::Extended;
             select.check_combined_columns()?;

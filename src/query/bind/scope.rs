@@ -40,8 +40,8 @@ pub(super) struct Binder<'a> {
     pub memory: RefCell<Reservation<QueryContext>>,
     /// The first type error in an extension.
     pub error: OnceCell<QueryError>,
-    /// Whether a subquery has turned out to be a join, although the statement was compiled as InfluxQL.
-    pub has_wrong_dialect: Cell<bool>,
+    /// Whether a subquery has turned out to be a join, which makes the whole statement extended.
+    pub has_joining_subquery: &'a Cell<bool>,
     /// `None` unless the client asked for advice.
     pub advice: Option<RefCell<Vec<Advice>>>,
 }

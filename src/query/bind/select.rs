@@ -1,9 +1,9 @@
 //! Binds a SELECT, one clause after another.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
+use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, SelectStatement, balanced_tree};
 use tidemark_memory::Reservation;
 
 use super::catalog::{Catalog, Pending, SchemaSource};
@@ -15,11 +15,12 @@ use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
 use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
 use crate::compile::walk::{operands, top_bottom_refs};
-use crate::compile::{CompiledSelect, CompiledSource, Dialect, Syntax};
+use crate::compile::{CompiledSelect, CompiledSource, Dialect, Syntax, compile_in, may_join_in_subquery};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result, bail};
 
 pub(crate) struct BoundStatement {
+    pub compiled: CompiledSelect,
     pub select: BoundSelect,
     /// The likely mistakes, if the client asked for them.
     pub advice: Vec<String>,
@@ -28,30 +29,45 @@ pub(crate) struct BoundStatement {
     _memory: Reservation<QueryContext>,
 }
 
-/// Binds a statement. Without a `source`, no measurement exists. Returns `None` if a subquery is a join, so
-/// that the statement must be compiled again in the extended dialect.
+/// Compiles and binds a statement in its dialect. Without a `source`, no measurement exists.
+///
+/// Only binding reveals a join. So a statement in InfluxDB's syntax is tried as InfluxQL first, and that
+/// result or error stands unless a subquery is a join.
 pub(crate) async fn bind(
     source: Option<&dyn SchemaSource>,
-    select: &CompiledSelect,
+    statement: &SelectStatement,
+    now: i64,
     context: &QueryContext,
     wants_advice: bool,
-) -> Result<Option<BoundStatement>> {
-    let binder = Binder {
-        catalog: source.map(|source| Catalog { source, context }),
-        context,
-        memory: RefCell::new(Reservation::new(context)),
-        error: Default::default(),
-        has_wrong_dialect: Default::default(),
-        advice: wants_advice.then(RefCell::default),
+) -> Result<BoundStatement> {
+    let has_join = Cell::new(false);
+    let bind_in = async |dialect| {
+        let compiled = compile_in(dialect, statement, now)?;
+        let binder = Binder {
+            catalog: source.map(|source| Catalog { source, context }),
+            context,
+            memory: RefCell::new(Reservation::new(context)),
+            error: Default::default(),
+            has_joining_subquery: &has_join,
+            advice: wants_advice.then(RefCell::default),
+        };
+        let (select, _) = bind_level(&binder, &compiled, None).await?;
+        let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
+        let advice = advice.into_iter().map(|advice| advice.message).collect();
+        Ok(BoundStatement { compiled, select, advice, type_error: binder.error.into_inner(), _memory })
     };
-    let bound = bind_level(&binder, select, None).await;
-    if binder.has_wrong_dialect.get() {
-        return Ok(None);
+    let dialect = Dialect::of(statement);
+    let refusal = match bind_in(dialect).await {
+        bound if dialect == Dialect::Extended => return bound,
+        _ if has_join.get() => None,
+        Err(error @ QueryError::Statement(_)) if may_join_in_subquery(statement) => Some(error),
+        bound => return bound,
+    };
+    match (bind_in(Dialect::Extended).await, refusal.filter(|_| !has_join.get())) {
+        // Other errors, such as a timeout, leave open whether there is a join.
+        (Ok(_) | Err(QueryError::Statement(_) | QueryError::NotFound(_)), Some(refusal)) => Err(refusal),
+        (bound, _) => bound,
     }
-    let (select, _) = bound?;
-    let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
-    let advice = advice.into_iter().map(|advice| advice.message).collect();
-    Ok(Some(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory }))
 }
 
 fn bind_level<'a>(

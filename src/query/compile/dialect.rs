@@ -6,7 +6,7 @@
 
 use tidemark_influxql::ast::{Expr, Fill, SelectStatement};
 
-use super::walk::{as_name, has_aggregate, has_period};
+use super::walk::{as_name, has_aggregate, has_period, references};
 use crate::functions::table::{Class, Function};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +20,14 @@ impl Dialect {
     pub(crate) fn of(statement: &SelectStatement) -> Self {
         if Syntax::of(statement) == Syntax::InfluxQl { Self::InfluxQl } else { Self::Extended }
     }
+}
+
+/// Returns whether a subquery at any depth has the form of a join. Only the schema tells whether it is one.
+pub(crate) fn may_join_in_subquery(statement: &SelectStatement) -> bool {
+    statement.subqueries().any(|inner| {
+        let mut names = inner.fields.iter().flat_map(|field| references(&field.expr));
+        (inner.sources.len() > 1 && names.any(|it| it.name.contains('.'))) || may_join_in_subquery(inner)
+    })
 }
 
 /// The oldest servers that can run something. A feature level only refuses newer syntax. It never selects a

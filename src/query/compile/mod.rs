@@ -29,8 +29,8 @@ use tidemark_influxql::ast::{
 
 use self::condition::Bounds;
 use self::constants::{TimeContext, fold_constants};
-pub(crate) use self::dialect::Dialect;
 pub use self::dialect::Syntax;
+pub(crate) use self::dialect::{Dialect, may_join_in_subquery};
 use self::dimensions::compile_dimensions;
 use self::extensions::{depends_on_direction, validate_cases};
 use self::walk::{as_name, calls_any, contains, has_period, references, result_operands, wildcards_in};
@@ -145,9 +145,15 @@ impl CompiledSource {
     }
 }
 
-/// Checks a statement. `now` is in nanoseconds since the Unix epoch.
+/// Checks a statement without a schema, so it fails only if the statement is invalid in each dialect that it
+/// may have. `now` is in nanoseconds since the Unix epoch.
 pub fn compile(statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {
-    compile_in(Dialect::of(statement), statement, now)
+    match compile_in(Dialect::of(statement), statement, now) {
+        Err(error) if may_join_in_subquery(statement) => {
+            compile_in(Dialect::Extended, statement, now).or(Err(error))
+        }
+        compiled => compiled,
+    }
 }
 
 pub(crate) fn compile_in(dialect: Dialect, statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {

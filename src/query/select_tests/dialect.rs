@@ -138,3 +138,28 @@ fn misleading_results_get_advice() {
     }
     assert_eq!(run(&source, "increase(v) FROM m WHERE v > 0 AND a = 'x'", true).messages, []);
 }
+
+#[test]
+fn join_in_a_subquery_lifts_the_restrictions_of_influxql() {
+    let refusal = "subqueries must be ordered in the same direction";
+    let join = "(SELECT sum(m.n) / sum(other.n) AS r FROM m, other ORDER BY time DESC)";
+    check(&[
+        (&format!("r FROM {join}"), "[[0,2"),
+        (&format!("max(r) FROM (SELECT * FROM {join} ORDER BY time DESC)"), "[[0,2"),
+        (&format!("r FROM (SELECT v FROM m ORDER BY time DESC), {join}"), "[[0,2"),
+    ]);
+    for (inner, expected) in [
+        ("sum(n) AS r FROM m, other", refusal),
+        ("sum(m.absent) AS r FROM m, other", refusal),
+        ("sum(m.n) AS r FROM unknown..m, other", refusal),
+        ("sum(m.n) AS r FROM m, other GROUP BY \"m.a\"", "a join needs unqualified tags"),
+    ] {
+        let result = query_json(&sample(), &format!("SELECT r FROM (SELECT {inner} ORDER BY time DESC)"));
+        assert!(result.contains(expected), "{inner}: {result}");
+    }
+    // The scheduler of continuous queries has no schema.
+    let Statement::Select(select) = parse_and_resolve(&format!("SELECT max(r) FROM {join}")) else {
+        panic!()
+    };
+    assert!(crate::compile::compile(&select, 0).is_ok());
+}
