@@ -45,6 +45,8 @@ pub(crate) struct Annotations {
     /// Whether release 0.2.0 may have given the columns other numeric types.
     pub may_have_new_types: bool,
     pub warning: Option<String>,
+    /// The number of an InfluxQL statement's fill, which also replaces the nulls of strings and booleans.
+    untyped_fill: Option<Cell>,
 }
 
 impl Annotations {
@@ -89,7 +91,13 @@ pub(crate) async fn prepare<D: DataSource>(
     let may_have_new_types = statement.target.is_some()
         && compiled.dialect == Dialect::Extended
         && changes_types_in_influxql(statement);
-    Ok((plan, Annotations { time_name: compiled.time_name, advice, may_have_new_types, warning: None }))
+    let untyped_fill = match (bound.select.dialect, plan.fill) {
+        (Dialect::InfluxQl, Fill::Integer(number)) => Some(Cell::Integer(number)),
+        (Dialect::InfluxQl, Fill::Number(number)) => Some(Cell::Float(number)),
+        _ => None,
+    };
+    let time_name = compiled.time_name;
+    Ok((plan, Annotations { time_name, advice, may_have_new_types, warning: None, untyped_fill }))
 }
 
 /// Returns whether InfluxQL may give a subquery's column another type: that of a quotient, or of a column
@@ -178,7 +186,7 @@ async fn execute<D: DataSource>(
         let _charge = charge.for_working_copies(batch.columns.iter().map(column_bytes).sum())?;
         let cells = batch.times.len() * columns.len();
         let series = batch.run.as_ref().map_or(1, |run| run.len() as u64);
-        sink.series(to_series(plan, &columns, batch)).await?;
+        sink.series(to_series(plan, &columns, annotations.untyped_fill.as_ref(), batch)).await?;
         context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64 + ENCODED_SERIES_NS * series).await?;
         next = next_batch().await;
     }
@@ -191,11 +199,11 @@ fn header(plan: &Plan, time_name: &str) -> Rc<[Vec<u8>]> {
     std::iter::once(time_name).chain(names).map(|name| name.as_bytes().to_vec()).collect()
 }
 
-fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
+fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, untyped_fill: Option<&Cell>, batch: RowBatch) -> Series {
     let mut values = Vec::with_capacity(columns.len());
     values.push(Cells::Times(batch.times));
     let columns_out = batch.columns.into_iter().zip(&plan.outputs);
-    values.extend(columns_out.map(|(column, output)| to_cells(column, output, plan.fill)));
+    values.extend(columns_out.map(|(column, output)| to_cells(column, output, untyped_fill)));
     let SeriesId { name, tags } = Rc::unwrap_or_clone(batch.series);
     Series {
         name,
@@ -208,14 +216,9 @@ fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
     }
 }
 
-/// Converts a column to cells. A numeric fill also replaces the nulls in string and boolean columns, which
-/// then have mixed types.
-fn to_cells(column: Column, output: &Output, fill: Fill) -> Cells {
-    let number = match fill {
-        Fill::Integer(number) => Cell::Integer(number),
-        Fill::Number(number) => Cell::Float(number),
-        _ => return Cells::Typed(column),
-    };
+/// Converts a column to cells. With [`Annotations::untyped_fill`], they can have mixed types.
+fn to_cells(column: Column, output: &Output, untyped_fill: Option<&Cell>) -> Cells {
+    let Some(number) = untyped_fill else { return Cells::Typed(column) };
     let is_call_or_aux_column = matches!(output, Output::Call(_) | Output::Aux(_));
     let is_non_numeric = matches!(column.field_type(), FieldType::String | FieldType::Boolean);
     if !is_call_or_aux_column || !is_non_numeric || column.present.is_none() {

@@ -36,7 +36,7 @@ impl Planner<'_> {
         if let Operator::Arrange(steps) = &mut rows.operator {
             steps.series_order.clear();
         }
-        let (ascending, fill) = (select.outer_ascending.unwrap_or(select.ascending), rows.fill);
+        let ascending = select.outer_ascending.unwrap_or(select.ascending);
         let mut plan = self.ranking(rows, Ranking { keys, restores_order: false });
         if !values.is_empty() {
             self.count_parts(1)?;
@@ -52,7 +52,7 @@ impl Planner<'_> {
             unranked.date_parts.clear();
             self.add_source(&mut plan, &unranked.into_raw().computing(values), dimensions).await?;
         }
-        Ok(Plan { outer_dimension_count, ascending, fill, ..plan })
+        Ok(Plan { outer_dimension_count, ascending, ..plan })
     }
 
     /// Plans a subquery in its own direction. A ranking without keys makes the outer query sort its rows.
@@ -63,9 +63,8 @@ impl Planner<'_> {
     ) -> Result<Plan> {
         let (alone, count) = (BoundSelect { outer_ascending: None, ..self.select.clone() }, dimensions.len());
         let rows = Box::pin(self.for_select(&alone).plan(dimensions, count)).await?;
-        let (fill, plan) =
-            (rows.fill, self.ranking(rows, Ranking { keys: Vec::new(), restores_order: false }));
-        Ok(Plan { outer_dimension_count, ascending: !alone.ascending, fill, slimit: 0, soffset: 0, ..plan })
+        let plan = self.ranking(rows, Ranking { keys: Vec::new(), restores_order: false });
+        Ok(Plan { outer_dimension_count, ascending: !alone.ascending, slimit: 0, soffset: 0, ..plan })
     }
 
     fn ranking(&self, rows: Plan, ranking: Ranking) -> Plan {

@@ -163,3 +163,20 @@ fn join_in_a_subquery_lifts_the_restrictions_of_influxql() {
     };
     assert!(crate::compile::compile(&select, 0).is_ok());
 }
+
+#[test]
+fn numeric_fill_puts_no_number_in_other_columns_of_an_extended_statement() {
+    let source = source("m,h=a v=1,s=\"x\",b=true 0\nm v=2 10", "");
+    let (numbers, nulls) =
+        (r#"[[0,1,"x",true,"a"],[10,2,7,7,7"#, r#"[[0,1,"x",true,"a"],[10,2,null,null,null"#);
+    for (query, expected) in [
+        ("v, s, b, h FROM m fill(7)", numbers),
+        ("v, s, b, h FROM m WHERE v IS NOT NULL fill(7)", nulls),
+        ("v, s, b, h FROM m fill(7) SORDER BY max(v)", nulls),
+        ("v, s, b, h FROM (SELECT * FROM m fill(7)) WHERE v IS NOT NULL", nulls),
+        ("sum(v), last(s) FROM m WHERE h = '' fill(7)", "[[0,2,7"),
+        ("sum(v), last(s) FROM m WHERE h IS NULL fill(7)", "[[0,2,null"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
+    }
+}

@@ -1,10 +1,10 @@
 //! Results as rows of named values, and their comparison.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::case::{Outcome, Stop, ensure};
-use crate::result::{Cell, Series};
+use crate::result::{Cell, Cells, Series};
 
 /// Allows for another order of floating-point operations.
 const TOLERANCE: f64 = 1e-9;
@@ -70,6 +70,8 @@ pub(super) struct Table {
     pub columns: Vec<String>,
     pub tags: Vec<String>,
     pub rows: Vec<Row>,
+    /// The columns whose cells do not share one type.
+    pub mixed_columns: BTreeSet<String>,
 }
 
 impl Table {
@@ -82,6 +84,9 @@ impl Table {
             table.tags = tags.keys().cloned().collect();
             let empty = Cell::text("");
             tags.retain(|_, value| *value != empty);
+            let columns = table.columns.iter().zip(&chunk.values[1..]);
+            let mixed = columns.filter(|(_, cells)| matches!(cells, Cells::Mixed(_)));
+            table.mixed_columns.extend(mixed.map(|(name, _)| name.clone()));
             for at in 0..chunk.rows() {
                 let Cell::Time(time) = chunk.values[0].get(at) else { panic!("no time in the first column") };
                 let mut values = tags.clone();

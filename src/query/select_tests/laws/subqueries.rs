@@ -18,7 +18,11 @@ fn run_alone(case: &Case) -> Outcome<(Generated, Dialect, Table)> {
     let generated = generate(case, dialect);
     let mut table = case.run_generated(&generated.text)?;
     let is_nan = |value: &Cell| matches!(value, Cell::Float(value) if value.is_nan());
+    // Only InfluxQL puts the number of `fill()` in a column of another type, where it stands for null.
+    let mixed = &table.mixed_columns;
+    ensure(dialect == Dialect::InfluxQl || mixed.is_empty(), || format!("mixed types in {mixed:?}"))?;
     for row in &mut table.rows {
+        row.values.retain(|name, value| !(mixed.contains(name) && matches!(value, Cell::Integer(_))));
         // Only InfluxQL has NaN in its results, and clients receive it as null.
         ensure(dialect == Dialect::InfluxQl || !row.values.values().any(is_nan), || format!("NaN in {row}"))?;
         row.values.retain(|_, value| !is_nan(value));
