@@ -43,7 +43,7 @@ pub(crate) async fn plan(
     let count = select.dimensions.len();
     let planner = Planner { select, outermost_dimension_count: count, context, part_count: &Cell::new(0) };
     let mut plan = planner.plan(select.dimensions.clone(), count).await?;
-    plan_subqueries(&mut plan, context.limits().windows_max());
+    plan_subqueries(&mut plan, select.dialect, context.limits().windows_max());
     context.yield_if_due().await?;
     // `max-select-point` counts the points that reach the coordinator.
     support.has_extended_scans &= context.limits().points_max == 0;

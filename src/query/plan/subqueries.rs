@@ -14,6 +14,7 @@ use tidemark_influxql::ast::Fill;
 
 use super::operators::Operator;
 use super::tree::{CallInput, CallNode, Plan, PlannedSource, RowOrder, SubqueryRowLimit};
+use crate::compile::Dialect;
 use crate::window::{MAX_TIME, MIN_TIME};
 
 /// The number of rows that a prefix has in addition to OFFSET + LIMIT. This covers a day of one-second
@@ -27,13 +28,13 @@ const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
 const PREFIX_DIVISOR: u64 = 8;
 
 /// Plans the subqueries at every depth. `windows_max` is the maximum number of windows in a fill.
-pub(super) fn plan_subqueries(plan: &mut Plan, windows_max: u64) {
-    choose_orders(plan, RowOrder::Listed, windows_max);
+pub(super) fn plan_subqueries(plan: &mut Plan, dialect: Dialect, windows_max: u64) {
+    choose_orders(plan, RowOrder::Listed, dialect, windows_max);
     push_down_limit(plan, windows_max);
 }
 
 /// Sets the order in which `plan` reads each subquery. Its own reader accepts `wanted`, or time order.
-fn choose_orders(plan: &mut Plan, wanted: RowOrder, windows_max: u64) {
+fn choose_orders(plan: &mut Plan, wanted: RowOrder, dialect: Dialect, windows_max: u64) {
     use RowOrder::{BySeries, Listed, Time};
     let wanted = match plan.operator {
         _ if !plan.reads_subquery() => return,
@@ -53,14 +54,20 @@ fn choose_orders(plan: &mut Plan, wanted: RowOrder, windows_max: u64) {
         let PlannedSource::Subquery(subquery) = source else { continue };
         let inner = &mut subquery.plan;
         let is_regrouped = inner.is_regrouped();
-        choose_orders(inner, if is_regrouped && wanted == Listed { Time } else { wanted }, windows_max);
+        choose_orders(
+            inner,
+            if is_regrouped && wanted == Listed { Time } else { wanted },
+            dialect,
+            windows_max,
+        );
         let first_call = inner.calls.first().map(|call| &call.node);
         let has_point_times = matches!(first_call, Some(CallNode::Reduce { uses_window_time: false, .. }));
         subquery.order = match (wanted, inner.row_order()) {
             (Time, _) | (BySeries, Listed) => Time,
             _ if inner.ranks_series() => Time,
             (_, order) if !is_regrouped => order,
-            (Listed, _) if !has_point_times => Time,
+            // Only InfluxQL lists the points of a selector by window and tags.
+            (Listed, _) if !has_point_times || dialect == Dialect::Extended => Time,
             _ => wanted,
         };
     }

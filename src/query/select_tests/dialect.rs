@@ -180,3 +180,15 @@ fn numeric_fill_puts_no_number_in_other_columns_of_an_extended_statement() {
         assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
     }
 }
+
+#[test]
+fn selected_points_of_several_series_are_merged_by_time_in_an_extended_statement() {
+    let inner = "x FROM (SELECT max(v) AS x FROM m GROUP BY b)";
+    check(&[
+        (inner, "[[30,9],[10,2"),
+        (&format!("{inner} WHERE x IS NOT NULL"), "[[10,2],[30,9"),
+        (&format!("{inner} WHERE x IS NOT NULL LIMIT 1"), "[[10,2"),
+        (&format!("{inner} WHERE x IS NOT NULL ORDER BY time DESC"), "[[30,9],[10,2"),
+        ("top FROM (SELECT top(v, 1) FROM m GROUP BY b) WHERE top IS NOT NULL", "[[10,2],[30,9"),
+    ]);
+}
