@@ -112,12 +112,8 @@ impl Scope<'_> {
         if self.wants_advice() {
             Box::pin(self.advise_on_name(reference, &bound)).await;
         }
-        if role != Role::Operand || bound.kind != Type::Tag {
-            return Ok(bound);
-        }
         // A missing tag is the empty string, as it is in WHERE.
-        let empty = Typed::leaf(Node::String(String::new()), Type::Tag);
-        Ok(Typed::call(Function::Case, vec![is_present(&bound), bound, empty]))
+        Ok(if role == Role::Operand && bound.kind == Type::Tag { empty_if_missing(bound) } else { bound })
     }
 
     async fn bind_binary(&mut self, expr: &Expr, binary: &Binary, mut at: Position) -> Result<Typed> {
@@ -295,6 +291,11 @@ impl Scope<'_> {
         }
         Ok(false)
     }
+}
+
+pub(super) fn empty_if_missing(tag: Typed) -> Typed {
+    let empty = Typed::leaf(Node::String(String::new()), Type::Tag);
+    Typed::call(Function::Case, vec![is_present(&tag), tag, empty])
 }
 
 fn is_present(column: &Typed) -> Typed {

@@ -7,11 +7,11 @@ use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, SelectStatement, b
 use tidemark_memory::Reservation;
 
 use super::catalog::{Catalog, Pending, SchemaSource};
-use super::expr::Position;
+use super::expr::{Position, empty_if_missing};
 use super::names::Role;
 use super::numbers::{exact_type, keep_fractions, without_nan};
 use super::scope::{Binder, Exports, Scope, Source, contains};
-use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
+use super::tree::{BoundSelect, BoundSource, InputColumn, LocalPart, Node, RowLimits, Typed};
 use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
 use crate::compile::walk::{operands, top_bottom_refs};
@@ -176,8 +176,15 @@ impl Scope<'_> {
             Position { reads_earlier_points: self.select.reads_earlier_points, ..Position::new(Role::Where) };
         if self.joined.is_empty() {
             let bound = self.bind_expr(condition, at).await?;
-            let bound = self.with_dialect_division(bound);
-            self.conditions.fill(Some(Rc::new(bound)));
+            let bound = Rc::new(self.with_dialect_division(bound));
+            for (at, source) in self.sources.iter().enumerate() {
+                self.conditions[at] = Some(match source {
+                    Source::Subquery(inner, _) if self.dialect == Dialect::Extended => {
+                        with_selected_tags(&bound, at, inner)
+                    }
+                    _ => bound.clone(),
+                });
+            }
         }
         let mut shared = Vec::new();
         for member in self.members_read()? {
@@ -290,4 +297,25 @@ impl Scope<'_> {
         }
         Ok(exports)
     }
+}
+
+/// Returns the condition for the subquery with index `at`, in which a tag compares the same whether or not
+/// the subquery selects it. Its column is null if the tag is missing, and in an empty window.
+fn with_selected_tags(condition: &Rc<Typed>, at: usize, inner: &BoundSelect) -> Rc<Typed> {
+    let as_tag = |expr: &Typed| {
+        let column = expr.as_column()?;
+        let selected = inner.fields[column.place_in(at)?].as_column().filter(|it| !it.kind.is_field())?;
+        let is_group_tag = selected.name == column.name
+            && contains(&inner.dimensions, &column.name)
+            && inner.computed_tags.iter().all(|tag| tag.name != column.name);
+        if is_group_tag {
+            return Some(Typed::column(InputColumn::new(&column.name, Type::Tag, Vec::new())));
+        }
+        (selected.kind == Type::Tag).then(|| empty_if_missing(expr.clone()))
+    };
+    let mut condition = condition.clone();
+    if condition.contains(|it| as_tag(it).is_some()) {
+        Rc::make_mut(&mut condition).replace(&mut |it| as_tag(it));
+    }
+    condition
 }

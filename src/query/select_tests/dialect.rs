@@ -192,3 +192,25 @@ fn selected_points_of_several_series_are_merged_by_time_in_an_extended_statement
         ("top FROM (SELECT top(v, 1) FROM m GROUP BY b) WHERE top IS NOT NULL", "[[10,2],[30,9"),
     ]);
 }
+
+#[test]
+fn tag_that_an_extended_subquery_selects_compares_as_a_tag() {
+    let source = source("m,h=a v=1 0\nm,h=b v=2 10\nm v=4 20", "");
+    let windows = format!("max(v) AS v, h FROM m {RANGE} GROUP BY h, time(10s)");
+    for (inner, condition, expected) in [
+        ("v, h FROM m", "h = ''", "[[0,4"),
+        ("v, h FROM m", "h != 'a'", "[[0,6"),
+        ("v, h FROM m", "h !~ /b/", "[[0,5"),
+        ("v, h FROM m", "h IS NULL", "[[0,4"),
+        ("v, h AS host FROM m", "host = ''", "[[0,4"),
+        ("v, h FROM m GROUP BY h", "h = ''", "[[0,4"),
+        ("v, absent FROM m GROUP BY absent", "absent = ''", "[[0,7"),
+        ("top(v, h, 3) AS v FROM m", "h != 'a'", "[[0,6"),
+        (&windows, "h = 'a'", "[[0,301"),
+        (&windows, "h = ''", "[[0,304"),
+    ] {
+        let query = format!("SELECT sum(coalesce(v, 100)) FROM (SELECT {inner}) WHERE {condition}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+    assert_eq!(values(&source, "SELECT sum(v) FROM (SELECT v, h FROM m) WHERE h = ''"), EMPTY);
+}
