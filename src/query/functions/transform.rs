@@ -35,6 +35,9 @@ pub(crate) enum Transform {
     /// The area under the curve per `unit` nanoseconds, split at window boundaries.
     Integral {
         unit: i64,
+        /// Whether the result for a whole time range has the time of other aggregates, and so shares their
+        /// row, even for floats.
+        uses_range_start: bool,
     },
     Technical(TechnicalIndicator),
     /// The estimate of each HyperLogLog sketch. It can fail and yield, so the caller evaluates it.
@@ -259,7 +262,7 @@ impl Transformer {
                 }
             }
             Transform::CountSketch => unreachable!("the caller counts sketches"),
-            Transform::Integral { unit } => {
+            Transform::Integral { unit, .. } => {
                 return self.integrate(points.map(|(time, value)| (time, value.to_float())), unit as f64);
             }
         }
@@ -313,7 +316,11 @@ impl Transformer {
 
     fn emit_area(&mut self, area: f64) {
         if self.window.0 != self.newest || area != 0.0 {
-            self.out.push(self.window.0, Some(Value::Float(area)));
+            let time = match self.transform {
+                Transform::Integral { uses_range_start: true, .. } => result_time(self.windows.start),
+                _ => self.window.0,
+            };
+            self.out.push(time, Some(Value::Float(area)));
         }
     }
 }

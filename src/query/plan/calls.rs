@@ -56,7 +56,7 @@ pub(super) fn plan_call(
         let node = CallNode::Reduce { function: reduce, input, windows, uses_window_time, fill, group_by };
         return Some(CallPlan { node, output });
     }
-    let Some(transform) = transformation(call, every) else {
+    let Some(transform) = transformation(select, call, every) else {
         let [horizon, season] =
             [1, 2].map(|at| call.integer_argument(at).unwrap_or(0).clamp(0, 1 << 20) as usize);
         let with_fit = function == Function::HoltWintersWithFit;
@@ -118,7 +118,7 @@ pub(super) fn reduce_function(call: &Typed) -> Option<Reduce> {
 }
 
 /// `every` is the length of the windows, if there are any.
-fn transformation(call: &Typed, every: Option<i64>) -> Option<Transform> {
+fn transformation(select: &BoundSelect, call: &Typed, every: Option<i64>) -> Option<Transform> {
     let (function, second) = (call.function()?, call.integer_argument(1));
     Some(match function {
         Function::Derivative | Function::NonNegativeDerivative => Transform::Derivative {
@@ -132,7 +132,10 @@ fn transformation(call: &Typed, every: Option<i64>) -> Option<Transform> {
         Function::TimeOf => Transform::PointTime,
         Function::CumulativeSum => Transform::CumulativeSum,
         Function::Elapsed => Transform::Elapsed { unit: second.unwrap_or(1) },
-        Function::Integral => Transform::Integral { unit: second.unwrap_or(SECOND) },
+        Function::Integral => Transform::Integral {
+            unit: second.unwrap_or(SECOND),
+            uses_range_start: select.is_derived && every.is_none(),
+        },
         _ => {
             let hold = call.integer_argument(2).and_then(|hold| usize::try_from(hold).ok());
             let warmup = call.args.get(3).map(|warmup| match &warmup.node {

@@ -214,3 +214,15 @@ fn tag_that_an_extended_subquery_selects_compares_as_a_tag() {
     }
     assert_eq!(values(&source, "SELECT sum(v) FROM (SELECT v, h FROM m) WHERE h = ''"), EMPTY);
 }
+
+#[test]
+fn integral_shares_the_row_of_the_functions_that_it_is_combined_with() {
+    let from = "FROM m WHERE time >= 5s AND time < 31s";
+    check(&[
+        (&format!("integral(v), max(v) {from}"), "[[0,110,null],[5,null,9"),
+        (&format!("integral(v), max(v), increase(n) {from}"), "[[5,110,9,4"),
+        (&format!("integral(v), total(max(v)) {from}"), "[[5,110,9"),
+        (&format!("integral(v), max(v), shift(max(v), 10s) {from}"), "[[5,110,9,2"),
+        (&format!("total(integral(v) + max(v)) {from}"), "[[5,119"),
+    ]);
+}
