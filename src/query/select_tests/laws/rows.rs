@@ -12,8 +12,11 @@ const TOLERANCE: f64 = 1e-9;
 /// The tags in the data. A column of that name repeats the tag.
 pub(super) const STORED_TAGS: [&str; 2] = ["h", "r"];
 
-/// The column that `*` makes of a tag that is already a column, as in `top(v, h, 2) … GROUP BY h`.
-pub(super) const REPEATED_TAG: &str = "h_1";
+/// Returns the tag if this is a further column of one, such as `h_1`. `*` makes one of a GROUP BY tag that is
+/// already a column.
+pub(super) fn repeated_tag(column: &str) -> Option<&str> {
+    column.split_once('_').map(|it| it.0).filter(|tag| STORED_TAGS.contains(tag))
+}
 
 #[derive(Clone)]
 pub(super) struct Row {
@@ -41,6 +44,17 @@ impl Row {
     /// Returns the key of the row's series in a result that is grouped by `tags`.
     pub(super) fn series(&self, tags: &[String]) -> String {
         tags.iter().fold(self.measurement.clone(), |key, tag| format!("{key},{tag}={}", self.tag(tag)))
+    }
+
+    /// Moves the [repeated tags](repeated_tag) that are not among `columns` to their tags, which must agree.
+    pub(super) fn merge_repeated_tags(&mut self, columns: &[String]) -> Outcome {
+        for name in Vec::from_iter(self.values.keys().filter(|it| repeated_tag(it).is_some()).cloned()) {
+            let Some(value) = self.values.remove(&name).filter(|it| *it != Cell::text("")) else { continue };
+            let target = repeated_tag(&name).filter(|_| !columns.contains(&name)).unwrap_or(&name);
+            let other = self.values.insert(target.to_owned(), value.clone());
+            ensure(other.is_none_or(|it| it == value), || format!("{name} differs from {target} in {self}"))?;
+        }
+        Ok(())
     }
 
     /// Returns whether the measurement, names, types and values are the same.
@@ -92,7 +106,6 @@ impl Table {
                 let mut values = tags.clone();
                 for (name, column) in table.columns.iter().zip(&chunk.values[1..]) {
                     let value = column.get(at);
-                    let name = if name == REPEATED_TAG { &"h".to_owned() } else { name };
                     let is_tag = name == "bucket" || STORED_TAGS.contains(&name.as_str());
                     if value != Cell::Null && !(value == empty && is_tag) {
                         values.insert(name.clone(), value);

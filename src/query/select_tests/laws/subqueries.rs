@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::case::{Case, Outcome, ensure};
-use super::rows::{REPEATED_TAG, Row, STORED_TAGS, Table, check_same_rows, is_close};
+use super::rows::{Row, STORED_TAGS, Table, check_same_rows, is_close, repeated_tag};
 use super::statement::{Dialect, Generated, generate};
 use crate::result::Cell;
 
@@ -89,6 +89,8 @@ pub(super) fn wrapping_changes_nothing(case: &Case) -> Outcome {
         text = format!("SELECT {list} FROM ({text}) {clauses}");
 
         let mut wrapped = case.run(&text)?;
+        expected.iter_mut().chain(&mut wrapped.rows).try_for_each(|row| row.merge_repeated_tags(&columns))?;
+        wrapped.columns.retain(|name| repeated_tag(name).is_none() || columns.contains(name));
         if omits_columns {
             // As for stored points, a row need not appear if it has none of the selected fields.
             let is_field =
@@ -101,9 +103,7 @@ pub(super) fn wrapping_changes_nothing(case: &Case) -> Outcome {
             continue;
         }
         let names = |columns: &[String]| {
-            BTreeSet::from_iter(
-                columns.iter().filter(|name| !tags.contains(name) && *name != REPEATED_TAG).cloned(),
-            )
+            BTreeSet::from_iter(columns.iter().filter(|name| !tags.contains(name)).cloned())
         };
         ensure(wrapped.tags == tags && names(&wrapped.columns) == names(&columns), || {
             format!("expected {columns:?} by {tags:?}, got {:?} by {:?}", wrapped.columns, wrapped.tags)
@@ -112,7 +112,7 @@ pub(super) fn wrapping_changes_nothing(case: &Case) -> Outcome {
         if !text.contains("top(") && !text.contains("bottom(") {
             wrapped.check_order(|a, b| if is_descending { a >= b } else { a <= b })?;
         }
-        columns = Vec::from_iter(wrapped.columns.into_iter().filter(|name| name != REPEATED_TAG));
+        columns = wrapped.columns;
     }
     Ok(())
 }
@@ -139,8 +139,9 @@ pub(super) fn aggregate_sees_the_same_rows(case: &Case) -> Outcome {
         let condition = random.percent(50).then(|| condition(case, &alone, random.choose(&fields).as_str()));
         let tags = some_tags(case, &alone.tags);
         let mut groups = BTreeMap::<String, Vec<f64>>::new();
-        let is_tag = field.starts_with('x')
-            && STORED_TAGS.iter().any(|it| source.contains(&format!(" {it} AS {field}")));
+        let is_tag = repeated_tag(field).is_some()
+            || (field.starts_with('x')
+                && STORED_TAGS.iter().any(|it| source.contains(&format!(" {it} AS {field}"))));
         for row in &alone.rows {
             // An argument is evaluated for every row of results, but only for the points with its field.
             let is_read = generated.has_results || is_tag || row.values.contains_key(field);
