@@ -24,6 +24,7 @@ pub(crate) mod meta;
 pub(crate) mod placement;
 pub(crate) mod repair;
 pub mod replication;
+mod request_size;
 pub(crate) mod rpc;
 pub mod schema_lease;
 

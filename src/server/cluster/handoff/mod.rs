@@ -5,8 +5,8 @@
 //!
 //! 1. [`Hints::enqueue`] durably appends a hint.
 //! 2. One task per queue waits until the target is reachable, then replays from the oldest record, in RPCs of
-//!    `batch-size` bytes. New writes go directly to the target meanwhile, because versions resolve conflicts
-//!    regardless of arrival order.
+//!    up to `batch-size` bytes on the bulk lane. New writes go directly to the target meanwhile, because
+//!    versions resolve conflicts regardless of arrival order.
 //! 3. Rejected hints move to the end of the queue, so that one failing shard does not block the others.
 //!    Replay backs off only if the target rejects everything.
 //! 4. Hints for shards that the target no longer owns go to the current owners. Hints for dropped shards are
@@ -73,7 +73,7 @@ pub(crate) struct HintLimits {
     pub retry_interval_max: Duration,
     /// Maximum number of queues that are replayed concurrently.
     pub concurrency_max: usize,
-    /// Target size of a replay RPC. Records are added until it is reached.
+    /// The largest target size of a replay RPC. Records are added until it is reached.
     pub batch_bytes: u64,
     /// Maximum number of pending appends.
     pub pending_max: usize,
@@ -82,7 +82,7 @@ pub(crate) struct HintLimits {
     pub segment_bytes: u64,
     /// Interval between checks for expired hints.
     pub purge_interval: Duration,
-    /// Timeout for RPCs to the target.
+    /// How long an RPC to the target may go without progress.
     pub write_timeout: Duration,
 }
 

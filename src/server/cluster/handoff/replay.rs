@@ -20,6 +20,7 @@ use tidemark_runtime::PlainError;
 
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
+use super::super::request_size::RequestSize;
 use super::super::{NodeState, RpcError, RpcMethod};
 use super::queue::{OVERSIZED_BASE, Queue};
 use super::{HintQueues, Hints};
@@ -27,6 +28,9 @@ use crate::cores::counters::add;
 
 /// Interval between checks of the target's reachability.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The shortest time without progress after which a replay RPC fails, whatever `write-timeout` is.
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Replay backs off after this many consecutive RPCs are rejected entirely. Otherwise a target with a full
 /// disk would cause the queue to be rewritten continuously.
@@ -79,7 +83,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.context.runtime.clone());
     let mut backoff = limits.retry_interval;
     let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_interval_max };
-    let mut delivered = Delivered::new();
+    let (mut delivered, request_size) = (Delivered::new(), RequestSize::new(limits.batch_bytes));
     let (mut next_purge_ns, mut checked_index) = (0, 0);
     loop {
         queue
@@ -121,7 +125,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         let dropped = queue.counts.dropped.get();
         let outcome = match queue.is_oversized() {
             true => queues.retry_oversized(&queue, &mut delivered).await,
-            false => queues.send(&queue).await,
+            false => queues.send(&queue, &request_size).await,
         };
         let was_at_limit = queues.0.active_replays.get() >= limits.concurrency_max;
         queues.0.active_replays.set(queues.0.active_replays.get() - 1);
@@ -198,7 +202,7 @@ impl<D: Disk> HintQueues<D> {
     }
 
     /// Replays the queue's current contents and returns the outcome of the last RPC.
-    async fn send(&self, queue: &Queue<D>) -> Result<ReplayOutcome> {
+    async fn send(&self, queue: &Queue<D>, size: &RequestSize) -> Result<ReplayOutcome> {
         let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
         let mut unread = queue.newest_record.get();
         let mut records = queue.read((first, last)).await?;
@@ -217,10 +221,16 @@ impl<D: Disk> HintQueues<D> {
                 }
                 _ => last,
             };
-            if bytes.max(memory) < self.0.limits.batch_bytes && through < last {
+            if bytes.max(memory) < size.bytes() && through < last {
                 continue;
             }
+            let sent_ns = self.0.context.runtime.monotonic_ns();
             let outcome = self.send_hints(queue, std::mem::take(&mut hints), bytes).await?;
+            let elapsed = Duration::from_nanos(self.0.context.runtime.monotonic_ns() - sent_ns);
+            size.record(
+                bytes.max(memory),
+                (!matches!(outcome, ReplayOutcome::NoResponse)).then_some(elapsed),
+            );
             match outcome {
                 ReplayOutcome::Accepted => rejections = 0,
                 ReplayOutcome::Rejected | ReplayOutcome::TargetIsBehind => rejections += 1,
@@ -374,7 +384,7 @@ impl<D: Disk> HintQueues<D> {
         node: NodeId,
         hints: &[(&Hint, u64)],
     ) -> std::result::Result<Vec<ReplicaWriteResult>, PlainError> {
-        let (context, timeout) = (&self.0.context, self.0.limits.write_timeout);
+        let (context, timeout) = (&self.0.context, self.0.limits.write_timeout.max(TIMEOUT_MIN));
         let send = async |parts: &[Part<'_>]| {
             let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
             for (at, part) in parts {
@@ -384,7 +394,7 @@ impl<D: Disk> HintQueues<D> {
             add(&queue.counts.requests, 1);
             let response = match node == context.nodes.local_id() {
                 true => (context.write_locally)(body).await.ok_or(RpcError::Unsupported),
-                false => context.nodes.call(node, RpcMethod::Write, body, timeout).await,
+                false => context.nodes.call_bulk(node, RpcMethod::Write, body, timeout).await,
             };
             write_results_from_rpc(response, parts.len())
         };

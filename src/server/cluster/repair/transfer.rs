@@ -1,7 +1,7 @@
 //! Fetches data from another replica and installs it in the local one, for every kind of repair and for new
 //! owners. `engine/src/store/repair.rs` describes the installation.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tidemark_runtime::{PlainError, Runtime};
 
 use super::move_rate::{MoveRate, Rank};
 use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
+use crate::cluster::request_size::RequestSize;
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{CopyProgress, Cores, FileRequest};
 
@@ -26,8 +27,8 @@ const CHUNK_PAUSE: Duration = Duration::from_millis(5);
 /// Delay before a failed chunk request is retried.
 const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Bounds on how long a chunk is retried. The minimum applies only while the source is reachable. The maximum
-/// must not exceed the time for which the source retains the files.
+/// Bounds on how long a chunk is retried after its first failure. The minimum applies only while the source
+/// is reachable. The maximum must not exceed the time for which the source retains the files.
 const RETRY_WINDOW_MIN_NS: u64 = 10_000_000_000;
 const RETRY_WINDOW_MAX_NS: u64 = 240_000_000_000;
 
@@ -243,7 +244,8 @@ impl<'a> SourceReplica<'a> {
         };
         publish(0);
         let bytes_max = self.cores.memory().transfer_chunk;
-        let chunk_bytes = self.rate.map_or(bytes_max, |(rate, _)| rate.chunk_bytes_max().min(bytes_max));
+        let bytes_max = self.rate.map_or(bytes_max, |(rate, _)| rate.chunk_bytes_max().min(bytes_max));
+        let size = RequestSize::new(bytes_max);
         let write = async |chunk: Option<FileRequest>| match chunk {
             Some(request) => self.run_locally(request).await.map(drop),
             None => Ok(()),
@@ -253,13 +255,16 @@ impl<'a> SourceReplica<'a> {
         for file in &manifest.files {
             let name = upload_id(self.index, file.id);
             self.uploads.borrow_mut().push(name);
-            for offset in (0..file.bytes).step_by(chunk_bytes as usize) {
-                let length = chunk_bytes.min(file.bytes - offset);
-                let read = self.read_chunk(file, offset, length, started_ns);
+            let mut offset = 0;
+            while offset < file.bytes {
+                let read = self.read_chunk(file, offset, &size, started_ns);
                 let (bytes, written) = zip(read, write(unwritten.take())).await;
                 written?;
-                unwritten = Some(FileRequest::Put { shard, name, offset, bytes: bytes? });
-                fetched_bytes += length;
+                let mut bytes = bytes?;
+                let length = bytes.len() as u64;
+                bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+                unwritten = Some(FileRequest::Put { shard, name, offset, bytes });
+                (offset, fetched_bytes) = (offset + length, fetched_bytes + length);
                 publish(fetched_bytes);
             }
         }
@@ -284,37 +289,46 @@ impl<'a> SourceReplica<'a> {
         Ok(())
     }
 
-    /// Waits for its turn, and returns a chunk padded to whole blocks. The transfer began at `started_ns`.
+    /// Waits for its turn, and returns the chunk at `offset`. The transfer began at `started_ns`.
     async fn read_chunk(
         &self,
         file: &FileEntry,
         offset: u64,
-        length: u64,
+        size: &RequestSize,
         started_ns: u64,
     ) -> Result<Vec<u8>, PlainError> {
-        let runtime = self.cores.runtime();
+        let (runtime, length) = (self.cores.runtime(), Cell::new(size.bytes().min(file.bytes - offset)));
         match self.rate {
-            Some((rate, rank)) => rate.acquire(runtime, rank, length).await,
+            Some((rate, rank)) => rate.acquire(runtime, rank, length.get()).await,
             None => runtime.sleep(CHUNK_PAUSE).await,
         }
         let is_reachable = || self.nodes.state(self.node) != NodeState::Unreachable;
         let read = async |length| {
-            let op = || ShardFilesOp::ReadChunk(file.id, offset, length);
-            let read_chunk = async || call_owner(self.nodes, self.node, self.shard, op()).await;
-            fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await
+            let (op, sent_ns) = (ShardFilesOp::ReadChunk(file.id, offset, length), runtime.monotonic_ns());
+            let response = call_owner(self.nodes, self.node, self.shard, op).await;
+            let elapsed = Duration::from_nanos(runtime.monotonic_ns() - sent_ns);
+            size.record(length, (!matches!(response, Err(ReplicaError::Unavailable(_)))).then_some(elapsed));
+            response
         };
-        let chunk = match read(length).await {
+        // A retry asks for less, because the connection may not last for the whole chunk.
+        let attempt = async || {
+            length.set(length.get().min(size.bytes()));
+            read(length.get()).await
+        };
+        let chunk = match fetch_chunk(runtime, started_ns, is_reachable, attempt).await {
             Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) if self.may_be_corrupt => {
-                read_truncated_chunk(length, read).await
+                let probe = async |length| {
+                    fetch_chunk(runtime, started_ns, is_reachable, async || read(length).await).await
+                };
+                read_truncated_chunk(length.get(), probe).await
             }
             chunk => chunk,
         };
-        let mut bytes = chunk.map_err(|failure| failure.message(self.cores))?;
+        let (bytes, length) = (chunk.map_err(|failure| failure.message(self.cores))?, length.get());
         if bytes.len() as u64 != length {
             let node = self.nodes.name(self.node);
             return Err(format!("node {node} returned {} bytes instead of {length}", bytes.len()).into());
         }
-        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         Ok(bytes)
     }
 }
@@ -347,10 +361,11 @@ async fn fetch_chunk(
     is_reachable: impl Fn() -> bool,
     read_chunk: impl AsyncFn() -> Result<Vec<u8>, ReplicaError>,
 ) -> Result<Vec<u8>, ReplicaError> {
-    let requested_ns = runtime.monotonic_ns();
-    let should_retry = || {
+    let (copied_ns, mut failed_ns) = (runtime.monotonic_ns() - started_ns, None);
+    let mut should_retry = || {
         let min_ns = if is_reachable() { RETRY_WINDOW_MIN_NS } else { 0 };
-        runtime.monotonic_ns() - requested_ns < (requested_ns - started_ns).clamp(min_ns, RETRY_WINDOW_MAX_NS)
+        let now_ns = runtime.monotonic_ns();
+        now_ns - *failed_ns.get_or_insert(now_ns) < copied_ns.clamp(min_ns, RETRY_WINDOW_MAX_NS)
     };
     loop {
         match read_chunk().await {
