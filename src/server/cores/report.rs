@@ -16,6 +16,13 @@ pub struct ReportRequest {
     pub promise_wanted: u64,
     /// Where the last report ended. If `None`, no replicas are reported.
     pub cursor: Option<u64>,
+    /// The spans of coverage that all cores together may report.
+    pub spans_max: u64,
+}
+
+impl ReportRequest {
+    /// Keeps a status near a megabyte.
+    pub(crate) const SPANS_MAX: u64 = 32_768;
 }
 
 /// What a core has yet to send to other nodes, and what its replicas hold.

@@ -117,6 +117,7 @@ impl Reconciler {
         if self.cores.has_lease() {
             self.tracker.record_lease();
         }
+        self.tracker.record_hints(self.nodes.hints_arrived_ns());
         let meta = self.cores.view().current();
         let mut evaluation = self.tracker.begin_step(&meta, self.now_ns());
         while self.tracker.evaluate(&mut evaluation, REPLICAS_PER_YIELD) {

@@ -28,6 +28,8 @@ pub(crate) struct StatusRequest {
     pub promise_wanted: u64,
     /// The cursor of the last status. If it is from another incarnation, all replicas are reported.
     pub cursor: Option<Cursor>,
+    /// Lowers [`ReportRequest::SPANS_MAX`], for a narrow link.
+    pub spans_max: Trailing<Option<u64>>,
 }
 
 /// A position in the sequence of changes to a node's replicas.
@@ -90,7 +92,7 @@ impl<T: BinaryCodec + Default> BinaryCodec for Trailing<T> {
     }
 }
 
-binary_struct!(StatusRequest { fence, promise_wanted, cursor });
+binary_struct!(StatusRequest { fence, promise_wanted, cursor, spans_max });
 binary_struct!(Cursor { incarnation, by_core });
 binary_struct!(ReplicationStatus {
     index,
@@ -159,13 +161,16 @@ pub(crate) async fn local_status(
     caller: NodeId,
     request: &StatusRequest,
 ) -> Option<ReplicationStatus> {
-    let (incarnation, StatusRequest { fence, promise_wanted, cursor }) = (cores.start_timestamp(), request);
+    let StatusRequest { fence, promise_wanted, cursor, spans_max } = request;
+    let incarnation = cores.start_timestamp();
+    let spans_max = spans_max.0.unwrap_or(u64::MAX).clamp(1, ReportRequest::SPANS_MAX);
     let position = |cursor: &Cursor, core: usize| {
         cursor.by_core.get(core).copied().filter(|_| cursor.incarnation == incarnation).unwrap_or(0)
     };
     let reports = (0..cores.count()).map(|core| {
         let cursor = cursor.as_ref().map(|cursor| position(cursor, core));
-        let request = ReportRequest { caller, fence: *fence, promise_wanted: *promise_wanted, cursor };
+        let request =
+            ReportRequest { caller, fence: *fence, promise_wanted: *promise_wanted, cursor, spans_max };
         cores.replication_report(core, request)
     });
     let (progress, meta) = (cores.cluster_progress(), cores.view().current());

@@ -17,9 +17,6 @@ use crate::cores::report::{Backlog, CoreReport, ReportRequest};
 const BUSY_VALUES_PER_SECOND: u64 = 500_000;
 const BUSY_WINDOW_NS: u64 = 400_000_000;
 
-/// The spans of coverage that all cores together put into one status, which keeps it near a megabyte.
-const STATUS_SPANS_MAX: usize = 32_768;
-
 /// The state that a core needs for its reports.
 #[derive(Default)]
 pub(super) struct ReportState {
@@ -92,7 +89,8 @@ impl<D: Disk> Server<D> {
         let shards = self.reports.shards.borrow();
         // A shard that has left this core may be on another, whose report must not be contradicted.
         let is_shared = |shard| shards.get(&shard).is_some_and(|shard| shard.has_replica_on(request.caller));
-        let spans_max = request.cursor.map_or(0, |_| STATUS_SPANS_MAX / self.cores.count());
+        let spans_max =
+            request.cursor.map_or(0, |_| (request.spans_max as usize).div_ceil(self.cores.count()));
         let changes = self.store.replica_changes(request.cursor.unwrap_or(0), spans_max, is_shared)?;
         let index = self.cores.view().current().index;
         let (recovered_until, is_busy) = (self.cores.recovered_until(), self.is_busy());

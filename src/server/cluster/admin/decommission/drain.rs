@@ -87,7 +87,7 @@ async fn fetch(cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Option<DrainRe
 /// taken over the node.
 async fn local_report(cores: &Cores) -> Option<DrainReport> {
     let (local, meta) = (NodeId(cores.node()), cores.view().current());
-    let request = ReportRequest { caller: local, fence: 0, promise_wanted: 0, cursor: None };
+    let request = ReportRequest { caller: local, fence: 0, promise_wanted: 0, cursor: None, spans_max: 0 };
     let mut total = DrainReport { index: u64::MAX, ..DrainReport::default() };
     for core in 0..cores.count() {
         let report = cores.replication_report(core, request).await.ok()??;

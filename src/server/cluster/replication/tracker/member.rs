@@ -7,6 +7,7 @@ use tidemark_engine::data::ShardId;
 use tidemark_engine::data::replica_state::ReplicaState;
 
 use crate::cluster::replication::status::{Cursor, ReplicationStatus, STATUS_TIMEOUT};
+use crate::cores::ReportRequest;
 
 /// A status, or a failure to get one, is valid for this long. It exceeds the polling interval plus the
 /// timeout, so that a peer that stops goes from `Fresh` directly to `Absent`.
@@ -22,6 +23,12 @@ const STEADY_AGE_MAX_NS: u64 = 1_500_000_000;
 
 /// For this long after the first status of a restarted node, this node may go on treating it as absent.
 const RETURN_MAX_NS: u64 = 2_500_000_000;
+
+/// A status that times out may be too large for the link. The next ones get a fraction of the spans, down to
+/// about 4 kB. The limit grows again as far as a status then takes `STATUS_TARGET_NS`.
+const SPANS_MIN: u64 = 128;
+const SPANS_FACTOR: u64 = 8;
+const STATUS_TARGET_NS: u64 = STATUS_TIMEOUT.as_nanos() as u64 / 2;
 
 /// Whether a node's replicas can be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -62,6 +69,8 @@ pub(super) struct Member {
     pub failed_ns: Option<u64>,
     /// A shard of which the node had a write or delete that it lacked after a restart.
     pub lost_in_restart: Option<ShardId>,
+    /// The limit for the next status, if one has ever timed out.
+    pub spans_max: Option<u64>,
     /// When the node was seen to restart, or sent the last part of its first status after that.
     returned_ns: Option<u64>,
     /// Since when the current incarnation has responded to every request.
@@ -110,6 +119,8 @@ impl Member {
         let (is_complete, fenced_until) = (status.is_complete, status.fenced_until);
         self.status = Some(status);
         if !is_complete {
+            let factor = (STATUS_TARGET_NS / (now_ns - requested_ns).max(1)).clamp(1, SPANS_FACTOR);
+            self.spans_max = self.spans_max.map(|spans| (spans * factor).min(ReportRequest::SPANS_MAX));
             return Vec::new();
         }
         self.snapshot = Some(Snapshot { requested_ns, fenced_until });
@@ -131,6 +142,10 @@ impl Member {
     pub(super) fn record_failure(&mut self, requested_ns: u64, now_ns: u64) {
         if now_ns <= requested_ns + FAILURE_DELAY_MAX_NS {
             self.failed_ns = Some(now_ns);
+        }
+        if now_ns >= requested_ns + STATUS_TARGET_NS {
+            let spans = self.spans_max.unwrap_or(ReportRequest::SPANS_MAX);
+            self.spans_max = Some((spans / SPANS_FACTOR).max(SPANS_MIN));
         }
         if self.contact == Contact::Absent {
             // A virtual machine that resumes from a snapshot keeps its incarnation but loses changes.

@@ -27,7 +27,7 @@ use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
 use super::clocks::MemberClocks;
-use super::status::{ReplicationStatus, StatusRequest};
+use super::status::{ReplicationStatus, StatusRequest, Trailing};
 use crate::cores::{Availability, ClusterProgress, RepairRequest, ReplicaHealth};
 use limits::RepairLimits;
 use member::{Contact, Member};
@@ -44,6 +44,10 @@ const PENDING_AGE_MAX_NS: u64 = 1_000_000_000;
 
 /// Only a node that has reported this recently is expected to deliver its queued writes.
 const DELIVERY_TTL_NS: u64 = 1_500_000_000;
+
+/// Hints count as arriving for this long after the last sign of them. The first requests of eight cores take
+/// 16 seconds at 256 kbit/s.
+const HINT_GAP_MAX_NS: u64 = 30_000_000_000;
 
 /// What the caller does after a step.
 #[derive(Default)]
@@ -90,6 +94,7 @@ pub(crate) struct Tracker {
     promise_wanted: u64,
     complete_until: u64,
     has_had_lease: bool,
+    hints_arrived_ns: Option<u64>,
     empty: Rc<ReplicaState>,
 }
 
@@ -129,6 +134,7 @@ impl Tracker {
             promise_wanted,
             complete_until,
             has_had_lease: false,
+            hints_arrived_ns: None,
             empty,
         }
     }
@@ -136,7 +142,8 @@ impl Tracker {
     /// Returns the next request for `node`, which may have only one outstanding.
     pub(crate) fn request_for(&self, node: NodeId) -> StatusRequest {
         let cursor = Some(self.members.get(&node).map(Member::cursor).unwrap_or_default());
-        StatusRequest { fence: self.fence, promise_wanted: self.promise_wanted, cursor }
+        let spans_max = Trailing(self.members.get(&node).and_then(|member| member.spans_max));
+        StatusRequest { fence: self.fence, promise_wanted: self.promise_wanted, cursor, spans_max }
     }
 
     /// Records the response to a request, or its failure.
@@ -160,6 +167,11 @@ impl Tracker {
     /// Records that this node holds the metadata lease. Later steps must use metadata from after this call.
     pub(crate) fn record_lease(&mut self) {
         self.has_had_lease = true;
+    }
+
+    /// Records when hints last arrived on this node.
+    pub(crate) fn record_hints(&mut self, arrived_ns: Option<u64>) {
+        self.hints_arrived_ns = arrived_ns;
     }
 
     /// Records the end of a repair. The local status must be requested again before the next step.
@@ -201,9 +213,11 @@ impl Tracker {
         self.clocks.prune(&members, now_ns);
         let rolled_back = self.take_rolled_back(meta);
         self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
+        let are_hints_arriving = self.hints_arrived_ns.is_some_and(|ns| now_ns < ns + HINT_GAP_MAX_NS);
+        // The hints themselves may delay a status.
+        let is_recent = |requested_ns| are_hints_arriving || now_ns < requested_ns + DELIVERY_TTL_NS;
         let delivering = self.members.values().filter(|member| {
-            member.failed_ns.is_none()
-                && member.snapshot.is_some_and(|snapshot| now_ns < snapshot.requested_ns + DELIVERY_TTL_NS)
+            member.failed_ns.is_none() && member.snapshot.is_some_and(|it| is_recent(it.requested_ns))
         });
         let pending =
             delivering.filter_map(|member| member.status.as_ref()?.oldest_pending_for(self.local_node));
@@ -217,6 +231,7 @@ impl Tracker {
         let step = Step {
             now_ns,
             oldest_pending: pending.min().unwrap_or(u64::MAX),
+            are_hints_arriving,
             excused_deletes: excused.map(|delete| delete.version).collect(),
             pending_deletes: meta.pending_deletes.iter().map(|delete| delete.version).collect(),
             has_had_lease: self.has_had_lease,

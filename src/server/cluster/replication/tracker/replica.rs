@@ -26,6 +26,10 @@ const LAG_MAX_NS: u64 = 2_500_000_000;
 const ARRIVAL_WAIT_NS: u64 = 400_000_000;
 const HINT_WAIT_NS: u64 = 10_000_000_000;
 
+/// How long they may take while hints are arriving, so that they do not cross a narrow link twice. It is
+/// limited, because the hints for this replica may have been dropped, or be far behind in their queue.
+const HINT_WAIT_MAX_NS: u64 = 300_000_000_000;
+
 /// How long a missing import may take to arrive. A restore sends each file to one owner after another.
 const IMPORT_WAIT_NS: u64 = 30_000_000_000;
 
@@ -66,6 +70,7 @@ pub(super) struct Step {
     pub now_ns: u64,
     /// The timestamp of the oldest write that a running node is about to deliver to this one.
     pub oldest_pending: u64,
+    pub are_hints_arriving: bool,
     /// The deletes that the metadata says this node need not have applied yet.
     pub excused_deletes: Vec<Version>,
     /// The deletes that some node has yet to apply.
@@ -318,7 +323,8 @@ impl TrackedReplica {
             };
             let missing =
                 backlog.map(|backlog| local.state.missing(&backlog.state.coverage)).unwrap_or_default();
-            let wait_ns = if step.oldest_pending < missing.end() { HINT_WAIT_NS } else { ARRIVAL_WAIT_NS };
+            let hint_wait_ns = if step.are_hints_arriving { HINT_WAIT_MAX_NS } else { HINT_WAIT_NS };
+            let wait_ns = if step.oldest_pending < missing.end() { hint_wait_ns } else { ARRIVAL_WAIT_NS };
             let is_empty = local.state.coverage.is_empty() && local.state.watermark == 0;
             let rebuild = |cause| peer.is_sound_source().then_some(Repair::Rebuild(peer.node, cause));
             if can_replace(peer) {

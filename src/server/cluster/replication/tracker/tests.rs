@@ -231,6 +231,39 @@ fn fetch_waits_for_hints_but_not_forever() {
 }
 
 #[test]
+fn fetch_waits_while_hints_arrive_but_not_forever() {
+    // Returns the second in which the replica is fetched.
+    let fetched_after = |hint_seconds: u64, is_queued: bool| {
+        let mut cluster = Cluster::new(2);
+        cluster.nodes[1].state = up_to(20);
+        cluster.nodes[1].pending.extend(is_queued.then_some((LOCAL, 15)));
+        (1..400).find(|second| {
+            if *second <= hint_seconds {
+                cluster.tracker.record_hints(Some(cluster.now_ns));
+            }
+            !cluster.step().repairs.is_empty()
+        })
+    };
+    assert_eq!(fetched_after(0, true), Some(11));
+    assert_eq!(fetched_after(60, true), Some(89));
+    assert_eq!(fetched_after(400, true), Some(301));
+    assert_eq!(fetched_after(400, false), Some(2));
+}
+
+#[test]
+fn status_shrinks_after_a_timeout_and_grows_while_it_is_quick() {
+    let mut tracker = Tracker::new(LOCAL);
+    let mut poll = |has_response: bool, milliseconds: u64| {
+        let status = has_response.then(|| ReplicationStatus { is_complete: false, ..Default::default() });
+        tracker.record(NodeId(2), status, 0, milliseconds * 1_000_000);
+        tracker.request_for(NodeId(2)).spans_max.0
+    };
+    assert_eq!([poll(true, 1_000), poll(false, 1)], [None; 2]);
+    assert_eq!([(); 4].map(|()| poll(false, 1_500)), [4_096, 512, 128, 128].map(Some));
+    assert_eq!([500, 250, 1, 1, 1].map(|time| poll(true, time)), [128, 384, 3_072, 24_576, 32_768].map(Some));
+}
+
+#[test]
 fn failed_repair_is_retried_from_another_source() {
     let mut cluster = Cluster::new(3);
     (cluster.nodes[1].state, cluster.nodes[2].state) = (up_to(20), up_to(20));
