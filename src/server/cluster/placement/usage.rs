@@ -13,8 +13,8 @@ use crate::cluster::health::faults::{self, Fault};
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::{CoreReply, CoreRequest, Cores, FileRequest};
 
-/// A node that takes longer gets no replicas in this pass.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// A node that makes no progress for this long gets no replicas in this pass.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response to [`RpcMethod::DiskUsage`].
 pub(crate) struct Usage {
@@ -36,13 +36,14 @@ pub(crate) async fn serve(cores: &Cores) -> Option<Vec<u8>> {
 /// Omits the nodes that do not respond.
 pub(crate) async fn collect(cores: &Cores, nodes: &dyn Nodes, meta: &ClusterMeta) -> BTreeMap<NodeId, Usage> {
     let fetch = async |node: NodeId| match node == nodes.local_id() {
-        true => local_usage(cores).await,
-        false => decode_prefix(&nodes.call(node, RpcMethod::DiskUsage, Vec::new(), TIMEOUT).await.ok()?).ok(),
+        true => cores.runtime().timeout(TIMEOUT, local_usage(cores)).await?,
+        false => {
+            decode_prefix(&nodes.call_bulk(node, RpcMethod::DiskUsage, Vec::new(), TIMEOUT).await.ok()?).ok()
+        }
     };
     let progress = cores.cluster_progress();
     let reachable = meta.nodes.iter().filter(|node| progress.is_reachable(node.id));
-    let requests =
-        reachable.map(async |it| Some((it.id, cores.runtime().timeout(TIMEOUT, fetch(it.id)).await??)));
+    let requests = reachable.map(async |it| Some((it.id, fetch(it.id).await?)));
     join_all(requests.collect()).await.into_iter().flatten().collect()
 }
 

@@ -23,29 +23,39 @@ pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A busy node responds with the states that it has read by then.
 const READ_NS_MAX: u64 = CONFIRM_TIMEOUT.as_nanos() as u64 / 4;
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// States are requested in pages, each of which occupies a link of 256 kbit/s for a quarter of a second.
+const RESPONSE_BYTES_MAX: usize = 8 << 10;
+const PAGE_SHARDS_MAX: usize = 128;
 const CONCURRENT_READS: usize = 32;
 
 pub(super) type Request = Vec<(ShardGroupId, ShardId, u64)>;
 
-/// Returns the states that `node`, which may be this node, confirms in time. Must run on core 0.
+/// Returns the states of as many of the first `shards` as `node`, which may be this node, confirms in time.
+/// Must run on core 0.
 pub(super) async fn request(
     cores: &Cores,
     nodes: &dyn Nodes,
     node: NodeId,
     shards: &Request,
 ) -> Vec<Option<ReplicaState>> {
-    let states = async {
-        match node == nodes.local_id() {
-            true => Some(local_states(cores, shards).await),
-            false if nodes.state(node) == NodeState::Unreachable => None,
-            false => {
-                let response = nodes.call(node, RpcMethod::ConfirmReplicas, encode(shards), CONFIRM_TIMEOUT);
-                decode_prefix(&response.await.ok()?).ok()
-            }
+    let request_page = async |shards: &Request| match node == nodes.local_id() {
+        true => Some(local_states(cores, shards).await),
+        false if nodes.state(node) == NodeState::Unreachable => None,
+        false => {
+            let response = nodes.call(node, RpcMethod::ConfirmReplicas, encode(shards), CONFIRM_TIMEOUT);
+            decode_prefix(&response.await.ok()?).ok()
         }
     };
-    cores.runtime().timeout(CONFIRM_TIMEOUT, states).await.flatten().unwrap_or_default()
+    let mut states = Vec::new();
+    let request_all = async {
+        while let Some(page) = shards.get(states.len()..).and_then(|rest| rest.chunks(PAGE_SHARDS_MAX).next())
+            && let Some(confirmed) = request_page(&page.to_vec()).await.filter(|it| !it.is_empty())
+        {
+            states.extend(confirmed.into_iter().take(page.len()));
+        }
+    };
+    cores.runtime().timeout(CONFIRM_TIMEOUT, request_all).await;
+    states
 }
 
 /// Handles the RPC on core 0, which installs metadata last. Returns `None` if the request cannot be decoded.
