@@ -121,6 +121,8 @@ struct Shared {
     recovery: Cell<Option<Recovery>>,
     rollbacks: Cell<u64>,
     assembler: RefCell<Assembler>,
+    /// See [`MetaStore::last_transfer_ns`].
+    last_transfer_ns: Cell<Option<u64>>,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
 }
@@ -155,6 +157,7 @@ impl MetaStore {
             recovery: Cell::new(None),
             rollbacks: Cell::new(0),
             assembler: RefCell::new(Assembler::new(transport.snapshot_bytes_max())),
+            last_transfer_ns: Cell::new(None),
             transport,
             runtime: runtime.clone(),
         });
@@ -221,6 +224,11 @@ impl MetaStore {
     /// Returns how many rollbacks this process has detected.
     pub fn rollbacks(&self) -> u64 {
         self.shared.rollbacks.get()
+    }
+
+    /// Returns the monotonic time at which a large part of the log or of a snapshot last arrived.
+    pub fn last_transfer_ns(&self) -> Option<u64> {
+        self.shared.last_transfer_ns.get()
     }
 
     pub fn leader(&self) -> Leader {
@@ -329,6 +337,9 @@ impl MetaStore {
 
     /// Handles an RPC from another member and returns the response body.
     pub async fn handle_rpc(&self, from: NodeId, rpc: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+        if rpc != RaftRpc::Propose && rpc.is_bulk(body.len()) && self.fatal_error().is_none() {
+            self.shared.last_transfer_ns.set(Some(self.shared.runtime.monotonic_ns()));
+        }
         match rpc {
             RaftRpc::Messages => {
                 if let Ok(messages) = binary::decode_prefix(&body) {

@@ -1,6 +1,8 @@
 //! This node's pending proposals. Each is resent to the leader until it appears in the committed log.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::Error;
@@ -13,8 +15,11 @@ use crate::{Command, Outcome};
 /// How long a proposal waits to be committed. Matches the timeout of InfluxDB clusters.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A forwarded proposal is resent if it has no result after this long.
+/// A forwarded proposal is resent if it has no result this long after its call has ended.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The monotonic time at which the call that forwarded a proposal ended, once it has.
+type CallEnd = Rc<Cell<Option<u64>>>;
 
 /// The pending proposals of a [`super::driver::Driver`].
 pub(crate) struct Proposals {
@@ -29,8 +34,8 @@ struct PendingProposal {
     reply: flume::Sender<ProposalResult>,
     /// Monotonic time at which the command was first proposed.
     since_ns: u64,
-    /// Term and time of the last send.
-    last_sent: Option<(u64, u64)>,
+    /// The term of the last send, and the end of its call.
+    last_sent: Option<(u64, CallEnd)>,
 }
 
 impl Proposals {
@@ -52,28 +57,30 @@ impl Proposals {
     }
 
     /// Passes each proposal that is not in flight to `send`, and stops early if `send` returns `false`. A
-    /// forwarded proposal is in flight for `RESEND_INTERVAL` or until the term changes. On the leader, an
-    /// accepted proposal stays in flight for the rest of the term.
+    /// forwarded proposal is in flight until `RESEND_INTERVAL` after the end of its call, which `send` must
+    /// record, or until the term changes. On the leader, it stays in flight for the rest of the term.
     pub(crate) fn send(
         &mut self,
         term: u64,
         is_leader: bool,
         now_ns: u64,
-        mut send: impl FnMut(Vec<u8>) -> bool,
+        mut send: impl FnMut(Vec<u8>, CallEnd) -> bool,
     ) {
         for (&sequence, pending) in &mut self.pending {
-            let is_in_flight = pending.last_sent.is_some_and(|(sent_term, sent_ns)| {
-                sent_term == term && (is_leader || now_ns < sent_ns + RESEND_INTERVAL.as_nanos() as u64)
+            let is_in_flight = pending.last_sent.as_ref().is_some_and(|(sent_term, call_end)| {
+                let is_recent = |end_ns| now_ns < end_ns + RESEND_INTERVAL.as_nanos() as u64;
+                *sent_term == term && (is_leader || call_end.get().is_none_or(is_recent))
             });
             if is_in_flight {
                 continue;
             }
             let mut bytes = binary::encode(&ProposalId { proposer: self.proposer, sequence });
             pending.command.put(&mut bytes);
-            if !send(bytes) {
+            let call_end = Rc::new(Cell::new(is_leader.then_some(now_ns)));
+            if !send(bytes, Rc::clone(&call_end)) {
                 return;
             }
-            pending.last_sent = Some((term, now_ns));
+            pending.last_sent = Some((term, call_end));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Sends a snapshot message in pieces, because a node limits the size of a request.
 //!
 //! [`RaftRpc::SnapshotPiece`]: the request is a [`Piece`], and the response says whether it was accepted. The
-//! pieces are sent one after another. After a refusal, Raft starts over with a new transfer.
+//! pieces are sent one after another, and repeated until there is a response. After a refusal, Raft starts
+//! over with a new transfer.
 
 use std::time::Duration;
 
@@ -14,13 +15,19 @@ use tidemark_runtime::Runtime;
 use super::transport::{RaftRpc, RaftTransport};
 
 /// Well below the smallest memory pool for requests, which has 8 MiB.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
+pub(super) const UNSPLIT_BYTES_MAX: usize = 256 << 10;
 
-/// An unfinished transfer is discarded after this long without a piece, which is the timeout of its RPC.
+/// A piece arrives within `IDLE_MAX_NS` if it gets 9 kbit/s.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// An unfinished transfer is discarded after this long without a piece.
 const IDLE_MAX_NS: u64 = 60_000_000_000;
 
 /// Keeps a leader from encoding the snapshot at every heartbeat for a node that refuses it.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay before a piece without a response is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct Piece {
     /// A random id.
@@ -42,8 +49,13 @@ pub(super) async fn send(
     let (transfer, total_bytes) = (runtime.random(), message.len() as u64);
     for (offset, bytes) in (0..).step_by(PIECE_BYTES).zip(message.chunks(PIECE_BYTES)) {
         let piece = encode(&Piece { transfer, total_bytes, offset, bytes: bytes.to_vec() });
-        let Some(response) = transport.call(node, RaftRpc::SnapshotPiece, piece).await else {
-            return false;
+        let discarded_ns = runtime.monotonic_ns() + IDLE_MAX_NS;
+        let response = loop {
+            match transport.call(node, RaftRpc::SnapshotPiece, piece.clone()).await {
+                Some(response) => break response,
+                None if offset == 0 || runtime.monotonic_ns() >= discarded_ns => return false,
+                None => runtime.sleep(RETRY_DELAY).await,
+            }
         };
         if decode_prefix(&response) != Ok(true) {
             runtime.sleep(REFUSAL_DELAY).await;
@@ -97,6 +109,11 @@ impl Assembler {
                 last_piece_ns: now_ns,
             });
         }
+        let end = piece.offset.saturating_add(piece.bytes.len() as u64);
+        if self.current.as_ref().is_some_and(|it| (it.id, it.message.len() as u64) == (piece.transfer, end)) {
+            // The response to the last piece was lost.
+            return Received::Partial;
+        }
         let is_continued = |transfer: &&mut Transfer| {
             (transfer.id, transfer.message.len() as u64) == (piece.transfer, piece.offset)
                 && piece.bytes.len() as u64 <= transfer.total_bytes - piece.offset
@@ -144,7 +161,7 @@ mod tests {
 
     #[test]
     fn pieces_must_be_in_order_and_fit_the_pool() {
-        check(&[(1, 6, 0, 4), (1, 6, 0, 4), (1, 6, 5, 1), (1, 6, 4, 2)], "partial refused refused complete");
+        check(&[(1, 6, 0, 4), (1, 6, 0, 4), (1, 6, 5, 1), (1, 6, 4, 2)], "partial partial refused complete");
         check(&[(1, 6, 0, 4), (1, 9, 4, 3), (1, 6, u64::MAX, 1)], "partial refused refused");
         check(&[(1, 9, 0, 4), (2, 9, 0, 4), (1, 9, 4, 5), (2, 9, 4, 5)], "partial partial refused complete");
         check(&[(1, 6, 0, 6), (2, 6, 0, 6)], "complete refused");

@@ -53,6 +53,17 @@ pub enum RaftRpc {
     SnapshotPiece,
 }
 
+impl RaftRpc {
+    /// The largest request that may delay heartbeats. It takes an eighth of a second at 256 kbit/s.
+    const SMALL_BYTES_MAX: usize = 4 << 10;
+
+    /// Returns whether a request of this size is a bulk transfer, which must not delay other requests, and
+    /// may take any time while its bytes move.
+    pub fn is_bulk(self, bytes: usize) -> bool {
+        self == Self::SnapshotPiece || bytes > Self::SMALL_BYTES_MAX
+    }
+}
+
 /// A transport that reaches no other node.
 pub struct NoTransport;
 

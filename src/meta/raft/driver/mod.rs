@@ -7,6 +7,7 @@
 //! New input waits in the inbox during steps 2 and 3. A single-node group needs no ticks, because its only
 //! voter campaigns when it has a proposal.
 
+mod appends;
 mod apply;
 mod election;
 mod persist;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use ::raft::eraftpb::{ConfState, MessageType};
 use ::raft::{RawNode, SnapshotStatus, StateRole};
+use futures_lite::future::or;
 use hashbrown::HashMap;
 use tidemark_engine::data::{NodeId, binary};
 use tidemark_engine::disk::Disk;
@@ -57,6 +59,11 @@ pub(crate) enum Input {
     OversizedSnapshot {
         bytes: u64,
     },
+    /// The driver's own transfer of appends has ended.
+    TransferEnded {
+        member: u64,
+        is_delivered: bool,
+    },
     /// Requests the read index. The sender is dropped if this node cannot provide one.
     ReadIndex(flume::Sender<u64>),
     RolledBack {
@@ -95,6 +102,10 @@ pub(crate) struct Driver<D: Disk> {
     updates: flume::Sender<MetaUpdate>,
     /// A channel on which the tasks that send messages report back to the driver.
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
+    /// The open transfer of appends to each member.
+    transfers: HashMap<u64, appends::Transfer>,
+    /// Unlike a delivery report, the end of a transfer wakes the driver.
+    transfer_ends: (flume::Sender<Input>, flume::Receiver<Input>),
     proposals: Proposals,
     reads: Reads,
     /// The memory of the snapshots that the library has yet to hand back for installation.
@@ -141,6 +152,8 @@ impl<D: Disk> Driver<D> {
             inbox,
             updates,
             deliveries: flume::unbounded(),
+            transfers: HashMap::new(),
+            transfer_ends: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             reads: Reads::default(),
             snapshot_charges: Vec::new(),
@@ -197,13 +210,14 @@ impl<D: Disk> Driver<D> {
 
     /// Waits for input and handles it (step 1). Returns `false` once all handles have been dropped.
     async fn receive(&mut self) -> bool {
+        let input = or(self.transfer_ends.1.recv_async(), self.inbox.recv_async());
         let first = match self.needs_ticks() {
-            false => Some(self.inbox.recv_async().await),
+            false => Some(input.await),
             true => {
                 let is_idle = self.proposals.is_empty() && self.resignation.is_none();
                 let due_ns = self.last_tick_ns + nanos(TICK) * if is_idle { self.idle_ticks() } else { 1 };
                 let wait = Duration::from_nanos(due_ns.saturating_sub(self.now_ns()));
-                self.shared.runtime.timeout(wait, self.inbox.recv_async()).await
+                self.shared.runtime.timeout(wait, input).await
             }
         };
         match first {
@@ -211,7 +225,7 @@ impl<D: Disk> Driver<D> {
             Some(Ok(input)) => self.handle_input(input),
             None => {}
         }
-        while let Ok(input) = self.inbox.try_recv() {
+        while let Ok(input) = self.transfer_ends.1.try_recv().or_else(|_| self.inbox.try_recv()) {
             self.handle_input(input);
         }
         while let Ok(DeliveryReport { member, is_snapshot, is_delivered }) = self.deliveries.1.try_recv() {
@@ -267,6 +281,7 @@ impl<D: Disk> Driver<D> {
                 self.snapshot_charges.push(charge);
             }
             Input::OversizedSnapshot { bytes } => self.report_oversized_snapshot(bytes),
+            Input::TransferEnded { member, is_delivered } => self.end_transfer(member, is_delivered),
             Input::ReadIndex(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
             Input::RolledBack { member, reply } => {
@@ -343,14 +358,16 @@ impl<D: Disk> Driver<D> {
         self.campaign_if_only_voter();
         let (term, is_leader, now_ns) = (self.raw_node.raft.term, self.is_leader(), self.now_ns());
         let (leader, shared, raw_node) = (self.leader_node(), &self.shared, &mut self.raw_node);
-        self.proposals.send(term, is_leader, now_ns, |bytes| match leader {
+        self.proposals.send(term, is_leader, now_ns, |bytes, call_end| match leader {
             // This fails if too many entries are uncommitted or a leadership transfer is in progress.
             _ if is_leader => raw_node.propose(Vec::new(), bytes).is_ok(),
             None => false,
             Some(node) => {
                 let response = shared.transport.call(node, RaftRpc::Propose, bytes);
+                let runtime = shared.runtime.clone();
                 shared.runtime.spawn(Priority::Control, async move {
                     response.await;
+                    call_end.set(Some(runtime.monotonic_ns()));
                 });
                 true
             }

@@ -17,7 +17,7 @@ use crate::raft::config::TICK;
 use crate::raft::log::Log;
 use crate::raft::message::{self, encode_message};
 use crate::raft::slow_disk::{Keepalive, LeaderGrace};
-use crate::raft::snapshot_transfer::{self, PIECE_BYTES};
+use crate::raft::snapshot_transfer::{self, UNSPLIT_BYTES_MAX};
 
 /// Limits on the applied entries that are retained after a snapshot, so that members that were down briefly
 /// can catch up from the log.
@@ -101,17 +101,25 @@ impl<D: Disk> Driver<D> {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        let mut by_member: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+        let mut by_member: BTreeMap<u64, (Vec<Message>, Vec<Vec<u8>>)> = BTreeMap::new();
         for message in messages {
+            if message.get_msg_type() == MessageType::MsgAppend {
+                by_member.entry(message.to).or_default().0.push(message);
+                continue;
+            }
             let Some(bytes) = encode_message(&message) else { continue };
             match message.get_msg_type() {
                 // Snapshots are large, and the library needs a delivery report for each.
                 MessageType::MsgSnapshot => self.send_bundle(message.to, vec![bytes], true),
-                _ => by_member.entry(message.to).or_default().push(bytes),
+                _ => by_member.entry(message.to).or_default().1.push(bytes),
             }
         }
-        for (member, messages) in by_member {
-            self.send_bundle(member, messages, false);
+        for (member, (appends, others)) in by_member {
+            let mut messages = self.send_large_appends(member, &appends);
+            messages.extend(others);
+            if !messages.is_empty() {
+                self.send_bundle(member, messages, false);
+            }
         }
     }
 
@@ -121,7 +129,7 @@ impl<D: Disk> Driver<D> {
             let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered: false });
             return;
         };
-        let is_large = is_snapshot && messages[0].len() > PIECE_BYTES;
+        let is_large = is_snapshot && messages[0].len() > UNSPLIT_BYTES_MAX;
         let delivery: LocalFuture<bool> = if is_large
             && self.state_machine.meta.supports(Feature::SnapshotPieces)
         {

@@ -23,8 +23,9 @@ use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::clock_history::{ClockHistory, Generation};
 use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
-/// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
-const RPC_TIMEOUT: Duration = Duration::from_millis(400);
+/// Covers up to five round trips, because each exchange opens a connection. An unreachable peer delays
+/// startup by twice this timeout, because there are two exchanges.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason that clients get with their 503.
 const NO_PEER: &str = "no peer responds, so it waits up to 30 s for its saved clock ceiling to pass";

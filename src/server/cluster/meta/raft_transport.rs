@@ -26,9 +26,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first call to a new node also needs the 5 seconds that any connection gets for DNS and its handshake.
 const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Timeout for requests above `LARGE_REQUEST_BYTES`, which usually carry a snapshot.
-const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-const LARGE_REQUEST_BYTES: usize = 128 * 1024;
+/// How long a request on the bulk lane may go without progress. Later appends wait for it.
+const BULK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Holds the service of the meta store that is open.
 pub(crate) type ServiceSlot = RefCell<Option<Rc<MetaService>>>;
@@ -65,9 +64,10 @@ impl RaftTransport for RpcRaftTransport {
             RaftRpc::Survey => RpcMethod::Survey,
             RaftRpc::SnapshotPiece => RpcMethod::SnapshotPiece,
         };
-        let is_large = body.len() > LARGE_REQUEST_BYTES || kind == RaftRpc::SnapshotPiece;
-        let timeout = if is_large { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
-        let response = self.nodes.call(node, method, body, timeout);
+        let response = match kind.is_bulk(body.len()) {
+            true => self.nodes.call_bulk(node, method, body, BULK_TIMEOUT),
+            false => self.nodes.call(node, method, body, RPC_TIMEOUT),
+        };
         Box::pin(async move { response.await.ok() })
     }
 

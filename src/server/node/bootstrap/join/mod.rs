@@ -37,7 +37,7 @@ use crate::cluster::Nodes;
 use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
 use crate::cores::{losses, start};
 
-/// Time limit for joining. The node then exits, so that its supervisor can restart it.
+/// Time limit for joining without progress. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a restarted member waits for a peer to accept or refuse it, before it serves anyway.
@@ -245,14 +245,14 @@ impl<D: Disk> Startup<'_, D> {
                     registrar.wait_for(FIRST_CONTACT_TIMEOUT, Registrar::has_asked_peers).await?;
                     meta.set_starting(false);
                 }
-                _ => wait_until_registered(registrar, meta, &waiting_for).await?,
+                _ => wait_until_registered(self.runtime, registrar, meta, &waiting_for).await?,
             }
         }
         self.complete_directories(action, identity).await?;
         let mut read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         if let Some(registrar) = registrar.filter(|_| meta.rollbacks() > 0 || is_member && is_unlisted) {
             // The metadata was rolled back, so it may have users and databases that were dropped long ago.
-            wait_until_registered(&registrar, meta, &waiting_for).await?;
+            wait_until_registered(self.runtime, &registrar, meta, &waiting_for).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
         if is_unlisted {
@@ -468,19 +468,25 @@ impl<D: Disk> Startup<'_, D> {
 }
 
 async fn wait_until_registered<D: Disk>(
+    runtime: &Runtime,
     registrar: &Registrar<D>,
     meta: &MetaStore,
     waiting_for: &RefCell<Option<String>>,
 ) -> Result<()> {
     waiting_for.replace(Some("it needs current metadata from a majority of the voters".to_owned()));
-    match registrar.wait_for(JOIN_TIMEOUT, Registrar::has_finished).await? {
-        true => meta.fatal_error().map_or(Ok(()), |error| Err(PlainError::new(error))),
-        false => Err(format!(
-            "this node needs current metadata from its cluster, but did not receive it within \
-             {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again"
-        )
-        .into()),
+    let mut timeout = JOIN_TIMEOUT;
+    while !registrar.wait_for(timeout, Registrar::has_finished).await? {
+        let idle = meta.last_transfer_ns().map(|ns| Duration::from_nanos(runtime.monotonic_ns() - ns));
+        timeout = idle.map_or(Duration::ZERO, |idle| JOIN_TIMEOUT.saturating_sub(idle));
+        if timeout.is_zero() {
+            return Err(format!(
+                "this node needs current metadata from its cluster, but did not receive it within \
+                 {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again"
+            )
+            .into());
+        }
     }
+    meta.fatal_error().map_or(Ok(()), |error| Err(PlainError::new(error)))
 }
 
 #[cfg(all(test, feature = "sim"))]
