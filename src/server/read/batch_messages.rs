@@ -10,6 +10,7 @@ use tidemark_query::source::batch::{BatchReply, Read, ReadResult, Reads};
 
 use super::messages::{ReadLimits, ReadMessage, ShardStaleness, send};
 use super::remote::{RemoteError, Served, next_message};
+use super::response_window::ResponseWindow;
 use crate::cluster::{Responder, ResponseStream, RpcError};
 
 /// The size at which a part of the response ends. Several fit in the window of a response.
@@ -86,7 +87,7 @@ pub(super) async fn receive_replies(
     account: &QueryAccount,
 ) -> Served<Vec<BatchReply>> {
     let (mut decoder, mut stale) = (Decoder::new(reads, account), ShardStaleness::default());
-    let yield_budget = YieldBudget::new();
+    let (yield_budget, mut window) = (YieldBudget::new(), ResponseWindow::new(account));
     loop {
         match next_message(stream).await? {
             ReadMessage::ServingStale(shards) => stale = shards,
@@ -99,6 +100,7 @@ pub(super) async fn receive_replies(
                 if is_last {
                     return Ok((decoder.finish()?, stale));
                 }
+                window.update(stream);
             }
             _ => return Err(MISMATCH.into()),
         }

@@ -41,6 +41,7 @@ mod remote_reads;
 mod remote_service;
 pub(crate) mod replica_selection;
 mod reply_memory;
+mod response_window;
 mod routing;
 pub(crate) mod schema_cache;
 mod tag_values;

@@ -38,6 +38,7 @@ use super::messages::{
     RemoteSchemaResponse, ShardStaleness,
 };
 use super::replica_selection::{AssignedShard, RemoteShard, ReplicaSelector, covering_range};
+use super::response_window::ResponseWindow;
 use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
 use crate::cluster::error_text::without_name;
 use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
@@ -359,6 +360,7 @@ impl Peers {
             stream,
             chunks: Vec::new().into_iter(),
             charge: Reservation::new(&shared.account),
+            window: ResponseWindow::new(&shared.account),
             shared,
             is_last: false,
             peak_bytes: 0,
@@ -482,7 +484,7 @@ async fn read_parts(
     bytes_max: u64,
     mut charge: Reservation<QueryAccount>,
 ) -> Result<Vec<u8>, RemoteError> {
-    let mut body = Vec::new();
+    let (mut body, mut window) = (Vec::new(), ResponseWindow::new(charge.account()));
     loop {
         let ReadMessage::Part { mut bytes, is_last } = next_message(stream).await? else {
             return Err(RemoteError::Unavailable("unexpected response type".to_owned()));
@@ -500,6 +502,7 @@ async fn read_parts(
         if is_last {
             return Ok(body);
         }
+        window.update(stream);
     }
 }
 
@@ -529,6 +532,7 @@ struct PeerScan {
     chunks: std::vec::IntoIter<ScanChunk>,
     /// Covers the chunks, and the messages that the node may send ahead.
     charge: Reservation<QueryAccount>,
+    window: ResponseWindow,
     /// Whether the node has sent its last message.
     is_last: bool,
     /// The scan's highest memory use on the remote node.
@@ -544,6 +548,10 @@ impl PeerScan {
                 let ahead = if is_last { 0 } else { u64::from(RESPONSE_WINDOW_BYTES) };
                 let bytes = batch_bytes(chunks.len(), chunks.iter().map(ScanChunk::bytes).sum());
                 self.charge.cover(self.charge.chunk_share(bytes + ahead))?;
+                match is_last {
+                    true => self.window = ResponseWindow::new(&self.shared.account),
+                    false => self.window.update(&mut *self.stream),
+                }
                 (self.chunks, self.is_last, self.peak_bytes) = (chunks.into_iter(), is_last, peak_bytes);
                 Ok(())
             }

@@ -1,9 +1,9 @@
 //! Selects the replica that serves each shard of a read, without I/O.
 //!
-//! The least stale replica is preferred, and among equals the local one, then the fastest. What this node
-//! knows about a remote replica can be a second old, so it only decides which replica is asked first. A
-//! remote replica is ruled out by its own response, or because it lacks a write that this node has
-//! acknowledged or a delete that the metadata lists.
+//! The least stale replica is preferred, and among equals the local one, then one in the same zone, then the
+//! fastest. What this node knows about a remote replica can be a second old, so it only decides which replica
+//! is asked first. A remote replica is ruled out by its own response, or because it lacks a write that this
+//! node has acknowledged or a delete that the metadata lists.
 //!
 //! A replica is asked to serve only if it is no more stale than the best alternative can be. Each refusal
 //! raises the lowest staleness that the replica can have, so the selection terminates.
@@ -48,6 +48,8 @@ pub(crate) struct ReplicaSelector {
     pub avoided: FailedNodes,
     /// The nodes that are about to shut down. They count as slow.
     stopping: Vec<NodeId>,
+    /// The nodes in this node's zone. They are preferred unless they are slow.
+    nearby: Vec<NodeId>,
     /// The staleness that replicas reported when they refused a request, or served it although stale.
     reported: RefCell<BTreeMap<Replica, u64>>,
     lags: RefCell<Lags>,
@@ -66,8 +68,8 @@ pub(super) fn covering_range(ranges: impl IntoIterator<Item = TimeRange>) -> Opt
 }
 
 impl ReplicaSelector {
-    pub(crate) fn new(avoided: FailedNodes, stopping: Vec<NodeId>) -> Self {
-        Self { avoided, stopping, ..Self::default() }
+    pub(crate) fn new(avoided: FailedNodes, stopping: Vec<NodeId>, nearby: Vec<NodeId>) -> Self {
+        Self { avoided, stopping, nearby, ..Self::default() }
     }
 
     pub(crate) fn set_lags(&self, lags: Lags) {
@@ -185,10 +187,11 @@ impl ReplicaSelector {
         });
         let ((best, best_expected), _) = candidates.clone().min_by_key(|((node, expected), rotation)| {
             let speed = match state(*node) {
-                NodeState::Up { reply_ns } if !self.stopping.contains(node) => reply_ns.max(1).ilog2(),
-                _ => u32::MAX,
+                NodeState::Up { reply_ns } if !self.stopping.contains(node) => Some(reply_ns.max(1).ilog2()),
+                _ => None,
             };
-            (!is_reachable(*node), self.staleness_min(shard, *node), *expected, speed, rotation % count)
+            let cost = (speed.is_none(), !self.nearby.contains(node), speed);
+            (!is_reachable(*node), self.staleness_min(shard, *node), *expected, cost, rotation % count)
         })?;
         let others = candidates.filter(|((node, _), _)| *node != best && is_reachable(*node));
         // Of two equally stale replicas, the one that was current a moment ago may be so again soon, so it is
@@ -280,11 +283,25 @@ mod tests {
     #[test]
     fn stopping_and_failed_nodes_are_chosen_last() {
         let (failed, remote) = (FailedNodes::default(), shard(2, [0, 0], None));
-        let choose = |stopping| ReplicaSelector::new(failed.clone(), stopping).choose(&remote, |_| UP);
+        let choose =
+            |stopping| ReplicaSelector::new(failed.clone(), stopping, Vec::new()).choose(&remote, |_| UP);
         assert_eq!(choose(Vec::new()), Some((NodeId(1), 0)));
         assert_eq!(choose(vec![NodeId(1)]), Some((NodeId(2), 0)));
         failed.insert(NodeId(2));
         assert_eq!(choose(vec![NodeId(1)]), Some((NodeId(1), 2)));
+    }
+
+    #[test]
+    fn own_zone_is_preferred_unless_its_replica_is_stale_or_slow() {
+        let choose = |expected, nearby_state| {
+            let selector = ReplicaSelector::new(FailedNodes::default(), Vec::new(), vec![NodeId(2)]);
+            let state = |node| if node == NodeId(2) { nearby_state } else { UP };
+            selector.choose(&shard(2, expected, None), state).map(|(node, _)| node.0)
+        };
+        assert_eq!(choose([0, 0], NodeState::Up { reply_ns: 1_000 }), Some(2));
+        assert_eq!(choose([0, 1], UP), Some(1));
+        assert_eq!(choose([0, 0], NodeState::Slow), Some(1));
+        assert_eq!(choose([0, 0], NodeState::Unreachable), Some(1));
     }
 
     #[test]

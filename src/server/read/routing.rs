@@ -55,8 +55,8 @@ impl FanOut {
     ) -> Result<T> {
         self.catch_up().await;
         let runtime = self.cores.runtime();
-        let selector =
-            ReplicaSelector::new(self.failed_nodes.clone(), self.cores.cluster_progress().stopping());
+        let stopping = self.cores.cluster_progress().stopping();
+        let selector = ReplicaSelector::new(self.failed_nodes.clone(), stopping, self.nodes_in_own_zone());
         selector.set_lags(self.own_writes.lags(&self.cores).await);
         // A statement does not wait once it is certain to carry a warning.
         let may_wait = self.stale_range().is_none();
@@ -133,6 +133,12 @@ impl FanOut {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    fn nodes_in_own_zone(&self) -> Vec<NodeId> {
+        let topology = &self.cores.view().current().topology;
+        let own_zone = topology.zone(self.local_node());
+        topology.zones.iter().filter(|(_, zone)| Some(&**zone) == own_zone).map(|(node, _)| *node).collect()
     }
 
     /// Routes the shards that overlap `time`. A stale local replica is read only if no remote one can be less
