@@ -5,8 +5,8 @@ One of two nodes is stopped, the other queues 20 seconds' worth of hints, and th
 with a round trip of 100 ms. The time runs from the start of its process until the last hint is gone. Packet
 headers, the start itself and the cluster's own traffic all count against the result.
 
-The cases run side by side, and a result is the median of three rounds. Prints one line per result in the format
-of bench/measure, and progress to standard error.
+The cases run side by side, and a result is the median of three rounds. Prints one line per result in the
+format of bench/measure, and progress to standard error.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """A link with bandwidth and delay between real processes: TCP relays for any protocol, without privileges.
 
-Each direction has one queue for all connections and drops nothing. This is the worst case for a small message,
-which waits for everything that any connection has sent before it.
+Each direction has one queue for all connections and drops nothing. This is the worst case for a small
+message, which waits for everything that any connection has sent before it.
 
     with ShapedLink() as link:
         link.relay(("127.0.0.1", 9086), ("127.0.0.1", 8086), Side.FAR)

@@ -16,6 +16,7 @@ mod first_start;
 mod lagging;
 mod lease;
 mod moves;
+mod narrow_links;
 mod node;
 mod node_pruning;
 #[path = "../oracle/mod.rs"]

@@ -459,6 +459,12 @@ impl Node {
         counters.hints_queued
     }
 
+    pub fn hint_bytes(&self) -> u64 {
+        let mut counters = Default::default();
+        self.cores.iter().for_each(|core| core.writer.backend().add_hint_counters(&mut counters));
+        counters.hint_bytes_now
+    }
+
     /// Returns the error of each core that currently rejects writes.
     pub async fn write_errors(&self) -> Vec<String> {
         let mut errors = Vec::new();

@@ -5,6 +5,7 @@ pub mod cluster_commands;
 mod cluster_recover;
 mod decommission;
 mod health;
+mod narrow_link;
 mod nodes;
 mod partitions;
 mod rebalancing;

@@ -91,6 +91,8 @@ impl Run {
             | Fault::Unreachable
             | Fault::RestartIsolated
             | Fault::LatePackets => self.nodes().len() > 1,
+            // A link has only one wire.
+            Fault::Narrow => self.nodes().len() > 1 && !self.timeline.borrow().has_narrow_link(),
             _ => true,
         }
     }

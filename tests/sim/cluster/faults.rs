@@ -52,11 +52,13 @@ pub enum Fault {
     Remove,
     /// Runs a copy of a node's disk on another machine.
     Clone,
+    /// Limits the bandwidth between a node and all others, adds delay, and enlarges the writes.
+    Narrow,
 }
 
 impl Fault {
     /// Every fault, with its name in `TIDEMARK_CLUSTER_FAULTS` and its weight.
-    pub const ALL: [(Self, &str, usize); 21] = [
+    pub const ALL: [(Self, &str, usize); 22] = [
         (Self::Kill, "kill", 6),
         (Self::KillAll, "kill-all", 1),
         (Self::LinkDown, "link", 2),
@@ -78,6 +80,7 @@ impl Fault {
         (Self::Replace, "replace", 2),
         (Self::Remove, "remove", 1),
         (Self::Clone, "clone", 1),
+        (Self::Narrow, "narrow", 4),
     ];
 
     /// Parses comma-separated names.
@@ -161,7 +164,8 @@ impl Run {
         } else {
             random.below(duration_max_ms)
         };
-        let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate | Fault::Unreachable);
+        let is_network_fault =
+            matches!(fault, Fault::LinkDown | Fault::Isolate | Fault::Unreachable | Fault::Narrow);
         while !is_network_fault && self.busy_nodes.borrow().contains(&node) {
             self.sleep_ms(100).await;
         }
@@ -272,6 +276,7 @@ impl Run {
             }
             Fault::Remove => self.remove_running_node(node, random).await?,
             Fault::Clone => self.run_clone(node, random).await,
+            Fault::Narrow => self.narrow(node, duration_ms, random).await,
         }
         Ok(())
     }

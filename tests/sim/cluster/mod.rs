@@ -14,6 +14,7 @@ mod grants;
 mod history;
 mod log;
 mod names;
+mod narrow;
 mod operations;
 mod run;
 mod scenario;
@@ -43,7 +44,7 @@ const DEFAULT_SEEDS: u64 = 150;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Events that a long run must have seen, besides those of its test. Otherwise it passes vacuously.
-const EXPECTED_EVENTS: [&str; 11] = [
+const EXPECTED_EVENTS: [&str; 12] = [
     "acknowledged",
     "failed",
     "deletes",
@@ -55,6 +56,7 @@ const EXPECTED_EVENTS: [&str; 11] = [
     "required points",
     "destroyed points",
     "mixed widths",
+    "two nodes",
 ];
 
 #[test]
@@ -67,7 +69,9 @@ fn cluster_survives_random_faults() {
 #[test]
 fn cluster_survives_random_operations() {
     let mut expected = Operation::ALL.map(|(_, name, _)| name).to_vec();
-    expected.extend([Fault::Unreachable, Fault::RestartIsolated, Fault::DiskSlow].map(Fault::name));
+    expected.extend(
+        [Fault::Unreachable, Fault::RestartIsolated, Fault::DiskSlow, Fault::Narrow].map(Fault::name),
+    );
     // Among hundreds of shorter runs, one would miss a case by chance.
     if env_number("TIDEMARK_CLUSTER_SEEDS", DEFAULT_SEEDS) >= DEFAULT_SEEDS {
         expected.extend(operations::EXPECTED_CASES);

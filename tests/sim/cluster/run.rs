@@ -56,6 +56,8 @@ pub struct Run {
     /// For each node that is about to be killed, a sender that the next writer to use the node drops.
     pub kill_triggers: RefCell<BTreeMap<usize, flume::Sender<()>>>,
     pub has_workload: Cell<bool>,
+    /// A write repeats its lines until it has about this many.
+    pub rows_per_write: Cell<usize>,
     pub measurement_drops: Cell<u64>,
     /// Set once the database may have been dropped or renamed, so that queries may fail.
     pub may_lack_database: Cell<bool>,
@@ -86,6 +88,7 @@ impl Run {
             expendable_nodes: RefCell::default(),
             kill_triggers: RefCell::default(),
             has_workload: Cell::new(true),
+            rows_per_write: Cell::default(),
             measurement_drops: Cell::default(),
             may_lack_database: Cell::default(),
             violations: RefCell::default(),
@@ -102,6 +105,7 @@ impl Run {
         let widths =
             BTreeSet::from_iter(self.audit.borrow().meta.live_shards().map(|(it, _)| it.shards.len()));
         self.count("mixed widths", u64::from(widths.len() > 1));
+        self.count("two nodes", u64::from(self.scenario.nodes == 2));
         self.count("simulated seconds", self.now_ns() / 1_000_000_000);
         self.nodes().for_each(|node| self.world.kill(node, false));
     }

@@ -9,7 +9,7 @@ use super::world::Shape;
 use crate::oracle::Random;
 
 /// Cluster sizes, repeated by weight. Large clusters are rare because they are slow to simulate.
-const CLUSTER_SIZES: [usize; 24] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7];
+const CLUSTER_SIZES: [usize; 24] = [1, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7];
 const SIZES_BEFORE_OPERATIONS: [usize; 16] = [1, 1, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5];
 const REPLICATION_FACTORS: [usize; 7] = [1, 2, 2, 2, 3, 3, 3];
 const FACTORS_BEFORE_OPERATIONS: [usize; 6] = [1, 1, 2, 2, 2, 3];

@@ -35,7 +35,7 @@ pub struct Timeline {
     outages: Vec<Outage>,
     /// When the last node joined the new cluster.
     pub formed_ns: u64,
-    /// Set when a clock jumps.
+    /// Set when a clock jumps, or may have been set inexactly.
     pub clocks_may_differ: bool,
 }
 
@@ -43,7 +43,13 @@ impl Timeline {
     pub fn begin(&mut self, fault: Fault, nodes: Vec<usize>, now_ns: u64) -> usize {
         self.clocks_agree(now_ns);
         self.episodes.push(Episode { fault, nodes, start_ns: now_ns, end_ns: ONGOING });
+        // A node that restarts behind a narrow link adopts a clock reading that is as old as the delay.
+        self.clocks_may_differ |= self.has_narrow_link() && self.during(&(now_ns..=now_ns)).count() > 1;
         self.episodes.len() - 1
+    }
+
+    pub fn has_narrow_link(&self) -> bool {
+        self.episodes.iter().any(|episode| episode.fault == Fault::Narrow && episode.end_ns == ONGOING)
     }
 
     pub fn end(&mut self, episode: usize, now_ns: u64) {

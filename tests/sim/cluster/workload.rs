@@ -122,6 +122,7 @@ impl Run {
         let points = keys.iter().map(point).collect();
         let id = self.begin(client, Action::Write { level, core: client.core, points });
         let lines: String = keys.iter().map(|key| key.line(id)).collect();
+        let lines = lines.repeat(1 + self.rows_per_write.get() / keys.len());
         let result = self.send_lines(client, level, &lines).await;
         let after = view();
         if database(&before).map(|database| database.id) == database(&after).map(|database| database.id) {

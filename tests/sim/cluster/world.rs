@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_meta::apply::owners::needs_owners;
-use tidemark_net::socket::sim::{Faults, Network};
+use tidemark_net::socket::sim::{Faults, Network, Timer, Wire};
+use tidemark_runtime::Runtime;
 use tidemark_runtime::sim::{SimMachine, Simulation};
 
 use super::{NODES, log};
@@ -88,6 +89,11 @@ pub struct World {
 
 fn host(subnet: u8, node_index: usize) -> IpAddr {
     IpAddr::from([10, 0, subnet, node_index as u8 + 1])
+}
+
+/// Returns the pairs of addresses that carry what one node sends to another.
+fn hosts_of_link((from, to): (usize, usize)) -> [(IpAddr, IpAddr); 4] {
+    [(1, 0), (2, 0), (0, 1), (0, 2)].map(|(a, b)| (host(a, from), host(b, to)))
 }
 
 pub(super) fn address(node_index: usize) -> SocketAddr {
@@ -297,9 +303,27 @@ impl World {
 
     /// Blocks the given directed links between nodes while `during` runs.
     pub async fn partition<T>(&self, links: &[(usize, usize)], during: impl Future<Output = T>) -> T {
-        let subnets = [(1, 0), (2, 0), (0, 1), (0, 2)];
-        let hosts = |(from, to): &(usize, usize)| subnets.map(|(a, b)| (host(a, *from), host(b, *to)));
-        self.block(links.iter().flat_map(hosts).collect(), during).await
+        self.block(links.iter().copied().flat_map(hosts_of_link).collect(), during).await
+    }
+
+    /// Puts a node behind one link to all others. Returns the wires to the node and from it.
+    pub fn narrow(&self, node_index: usize, bits_per_second: u64, round_trip: Duration) -> [Wire; 2] {
+        let timer = Timer::new(self.simulation.runtime(), Runtime::monotonic_ns, Runtime::sleep);
+        let wires = [(); 2].map(|()| Wire::new(timer.clone(), bits_per_second, round_trip / 2));
+        self.set_wires(node_index, Some(&wires));
+        wires
+    }
+
+    /// Undoes [`narrow`](Self::narrow). What is on the wires still takes its time.
+    pub(super) fn widen(&self, node_index: usize) {
+        self.set_wires(node_index, None);
+    }
+
+    fn set_wires(&self, node_index: usize, wires: Option<&[Wire; 2]>) {
+        for link in self.links_of(node_index) {
+            let wire = wires.map(|wires| &wires[usize::from(link.0 == node_index)]);
+            hosts_of_link(link).into_iter().for_each(|(from, to)| self.network.set_wire(from, to, wire));
+        }
     }
 
     /// Keeps the `callers` from connecting to `target` while `during` runs, as outdated DNS records do. The

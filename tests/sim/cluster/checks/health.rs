@@ -121,6 +121,21 @@ pub async fn watch(run: Rc<Run>, mut random: Random) {
     }
 }
 
+/// Checks that all nodes reach each other, if a narrow link has recently been the only fault.
+pub fn check_reachable_behind_narrow_link(run: &Run) -> Verdict {
+    let window = run.now_ns().saturating_sub(DETECTION_NS)..=run.now_ns();
+    if !run.scenario.operations.is_empty() || run.timeline.borrow().during(&window).count() > 1 {
+        return Ok(());
+    }
+    run.count("healthy narrow links", 1);
+    for (node, running) in run.nodes().filter_map(|node| Some((node, run.world.running(node)?))) {
+        if let Some((peer, _)) = running.node.cores().cluster_progress().unreachable.first() {
+            return Err(format!("node {} cannot reach the node with ID {peer} over a narrow link", node + 1));
+        }
+    }
+    Ok(())
+}
+
 /// Waits until each node lists exactly the lasting effects of the faults.
 pub async fn wait_for_recovery(run: &Run, random: &mut Random) -> Verdict {
     for _ in 0..RECOVERY_SECONDS {
