@@ -67,7 +67,7 @@ section! {
 section! {
     /// Authentication between nodes.
     Nodes {
-        zone: String, move_rate: Size,
+        zone: String, move_rate: Size, compression: bool,
         shared_secret: String, accepted_secret: String, certificate: PathBuf, private_key: PathBuf,
         ca: PathBuf,
     }

@@ -10,6 +10,7 @@ use super::connection::FramedConnection;
 use super::flow::{RequestWindow, ResponseWindow, SendQueue, flow_class};
 use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
+use super::send_window::Pacer;
 use super::{CloseReason, ResetCode};
 
 /// Size of the prefix of a CALL payload, which holds the request size and the initial response window.
@@ -47,6 +48,8 @@ struct Call {
     /// Number of request bytes already framed.
     framed_bytes: usize,
     stage: Stage,
+    /// When a frame of the call was last written or received.
+    progress_ms: Option<u64>,
     response_window: ResponseWindow,
     pending_control: Option<ControlFrame>,
 }
@@ -114,6 +117,7 @@ impl ClientState {
                 size,
                 framed_bytes: 0,
                 stage: Stage::Queued,
+                progress_ms: None,
                 response_window,
                 pending_control: None,
             },
@@ -131,6 +135,14 @@ impl ClientState {
         self.calls
             .get(&stream)
             .is_none_or(|call| call.stage == Stage::Started && call.framed_bytes == call.size as usize)
+    }
+
+    /// Returns when a call last made progress: a frame of its request was written, a frame of its
+    /// response arrived, or the link moved while the request was waiting for the send window.
+    pub(crate) fn progress_ms(&self, stream: u32) -> Option<u64> {
+        let own_ms = self.calls.get(&stream).and_then(|call| call.progress_ms);
+        let pacer = self.wire.pacer.as_ref().filter(|_| !self.is_sent(stream));
+        own_ms.max(pacer.and_then(Pacer::line_moved_ms))
     }
 
     /// Cancels a call. A request that has not been sent completely has no effect on the server.
@@ -180,6 +192,7 @@ impl ClientState {
             let event = match kind {
                 Kind::Data => {
                     call.response_window.spend(length)?;
+                    call.progress_ms = Some(self.wire.last_received_ms());
                     let (ends_chunk, is_last) = (flags & CONTINUES == 0, flags & LAST != 0);
                     if is_last && !ends_chunk {
                         return Err(CloseReason::Malformed);
@@ -211,7 +224,7 @@ impl ClientState {
         self.wire.payload()
     }
 
-    /// Writes pending frames until the output buffer is full.
+    /// Writes pending frames until the output buffer or the send window is full.
     pub fn write_frames(&mut self, now_ms: u64) {
         self.wire.write_control_frames();
         while self.wire.has_capacity()
@@ -232,8 +245,11 @@ impl ClientState {
         while self.wire.has_capacity()
             && let Some(stream) = self.send_queue.pop()
         {
-            self.write_request_frame(stream, now_ms);
+            if !self.write_request_frame(stream, now_ms) {
+                break;
+            }
         }
+        self.wire.end_burst();
     }
 
     /// Moves queued requests to the send queue, in order, while they fit in the request window.
@@ -252,11 +268,12 @@ impl ClientState {
         }
     }
 
-    /// Writes the next frame of a request. Does nothing if the call has ended in the meantime.
-    fn write_request_frame(&mut self, stream: u32, now_ms: u64) {
-        let Some(call) = self.calls.get_mut(&stream) else { return };
+    /// Writes the next frame of a request, unless the call has ended in the meantime. Returns `false` if it
+    /// must wait for the send window.
+    fn write_request_frame(&mut self, stream: u32, now_ms: u64) -> bool {
+        let Some(call) = self.calls.get_mut(&stream) else { return true };
         let rest = call.request.body.get(call.framed_bytes..).unwrap_or_default();
-        match call.stage {
+        let written = match call.stage {
             Stage::Admitted => {
                 let deadline_ms = call.request.deadline_ms;
                 let timeout_ms =
@@ -267,22 +284,25 @@ impl ClientState {
                 let mut head = [0; CALL_HEAD_BYTES];
                 head[..4].copy_from_slice(&call.size.to_le_bytes());
                 head[4..].copy_from_slice(&call.request.window.to_le_bytes());
-                let first = &rest[..rest.len().min(PAYLOAD_BYTES_MAX - CALL_HEAD_BYTES)];
-                self.wire.write_frame(header, [&head, first]);
-                call.stage = Stage::Started;
-                call.framed_bytes = first.len();
+                self.wire.write_paced_frame(&head, rest, |_| header)
             }
-            Stage::Started => {
-                let next = &rest[..rest.len().min(PAYLOAD_BYTES_MAX)];
-                self.wire.write_frame(Header::new(Kind::Data, stream, 0), [next, &[]]);
-                call.framed_bytes += next.len();
-            }
-            Stage::Queued | Stage::Canceled => return,
-        }
-        if call.framed_bytes < call.size as usize {
-            self.send_queue.push(stream);
-        } else {
+            Stage::Started => self.wire.write_paced_frame(&[], rest, |_| Header::new(Kind::Data, stream, 0)),
+            Stage::Queued | Stage::Canceled => return true,
+        };
+        let Some(length) = written else {
+            self.send_queue.push_front(stream);
+            return false;
+        };
+        (call.stage, call.progress_ms) = (Stage::Started, Some(now_ms));
+        call.framed_bytes += length;
+        if call.framed_bytes == call.size as usize {
             call.request.body = Vec::new();
+        } else if call.request.deadline_ms.is_some() && length + CALL_HEAD_BYTES < PAYLOAD_BYTES_MAX {
+            // If requests with deadlines took turns in short frames, all of them would finish late.
+            self.send_queue.push_front(stream);
+        } else {
+            self.send_queue.push(stream);
         }
+        true
     }
 }

@@ -1,7 +1,8 @@
-//! State shared by both sides of a connection: frame buffers and keepalive.
+//! State shared by both sides of a connection: frame buffers, keepalive and pacing.
 
 use super::CloseReason;
 use super::frame::{HEADER_BYTES, Header, Kind, PAYLOAD_BYTES_MAX, ReceivedHeader};
+use super::send_window::{Pacer, Permit};
 
 /// Initial and maximum size of the input buffer. It starts at 4 KiB and grows to two full frames when it
 /// first fills.
@@ -37,9 +38,13 @@ pub struct FramedConnection {
     /// Length of the prefix of `output` that has already been written to the socket.
     sent: usize,
     last_received_ms: u64,
-    /// When the outstanding PING was issued.
+    /// When the outstanding keepalive PING was issued.
     pinged_ms: Option<u64>,
     is_ping_due: bool,
+    /// The number of PINGs written. Each carries the low bits of its number, which starts at 1.
+    pings: u64,
+    /// The connection's share of a send window, if it is paced.
+    pub(crate) pacer: Option<Pacer>,
     /// The PING's opaque value, to echo in the PONG. Only the most recent PING gets a reply.
     pending_pong: Option<u32>,
     /// The reason for a GOAWAY that has been queued but not yet written to `output`.
@@ -104,10 +109,23 @@ impl FramedConnection {
             self.payload = payload;
             match received.header.kind {
                 Kind::Ping => self.pending_pong = Some(received.header.argument),
-                Kind::Pong | Kind::Ignorable => {}
+                Kind::Pong => self.on_pong(received.header.argument),
+                Kind::Ignorable => {}
                 _ => return Ok(Some(received.header)),
             }
         }
+    }
+
+    /// Confirms the bytes before a PING. Ignores a PONG for a PING that was never sent.
+    fn on_pong(&self, argument: u32) {
+        let later_pings = (self.pings as u32).wrapping_sub(argument);
+        if let (Some(pacer), Some(ping)) = (&self.pacer, self.pings.checked_sub(u64::from(later_pings))) {
+            pacer.confirm(ping);
+        }
+    }
+
+    pub(crate) fn last_received_ms(&self) -> u64 {
+        self.last_received_ms
     }
 
     /// Returns the payload of the last frame.
@@ -125,13 +143,48 @@ impl FramedConnection {
         header.encode(payload, &mut self.output);
     }
 
+    /// Appends a frame with `head` and as much of `body` as the frame and the send window allow. `header`
+    /// gets that length. Returns the length, or `None` if the connection must wait for the window.
+    pub(crate) fn write_paced_frame(
+        &mut self,
+        head: &[u8],
+        body: &[u8],
+        header: impl FnOnce(usize) -> Header,
+    ) -> Option<usize> {
+        let wanted = PAYLOAD_BYTES_MAX.min(head.len() + body.len());
+        let permit = match &mut self.pacer {
+            Some(pacer) => pacer.request(wanted, self.pings + 1),
+            None => Permit { bytes: wanted, must_ping: false },
+        };
+        let length = (permit.bytes > 0).then(|| permit.bytes - head.len());
+        if let Some(length) = length {
+            self.write_frame(header(length), [head, &body[..length]]);
+        }
+        if permit.must_ping {
+            self.write_ping();
+        }
+        length
+    }
+
+    /// Must follow each run of calls to [`write_paced_frame`](Self::write_paced_frame), even an empty one.
+    pub(crate) fn end_burst(&mut self) {
+        if let Some(pacer) = &mut self.pacer {
+            pacer.end_burst();
+        }
+    }
+
+    fn write_ping(&mut self) {
+        self.pings += 1;
+        self.write_frame(Header::new(Kind::Ping, 0, self.pings as u32), [&[]; 2]);
+    }
+
     /// Writes pending connection-level frames: PONG, PING and GOAWAY.
     pub(crate) fn write_control_frames(&mut self) {
         if let Some(number) = self.pending_pong.take() {
             self.write_frame(Header::new(Kind::Pong, 0, number), [&[]; 2]);
         }
         if std::mem::take(&mut self.is_ping_due) {
-            self.write_frame(Header::new(Kind::Ping, 0, self.last_received_ms as u32), [&[]; 2]);
+            self.write_ping();
         }
         if let Some(reason) = self.pending_goaway.take() {
             self.write_frame(Header::new(Kind::Goaway, 0, reason.number()), [&[]; 2]);
@@ -170,6 +223,9 @@ impl FramedConnection {
     /// Runs the keepalive check and returns whether a PING must be sent. Call it about once per second, with
     /// `expects_response` set if a response is pending. Fails if the peer has timed out.
     pub(crate) fn tick(&mut self, now_ms: u64, expects_response: bool) -> Result<bool, CloseReason> {
+        if let Some(pacer) = &self.pacer {
+            pacer.tick();
+        }
         if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= PING_TIMEOUT_MS) {
             return Err(CloseReason::TimedOut);
         }

@@ -104,6 +104,11 @@ impl SendQueue {
         self.0[flow_class(stream)].push_back(stream);
     }
 
+    /// Lets a stream keep its turn.
+    pub(crate) fn push_front(&mut self, stream: u32) {
+        self.0[flow_class(stream)].push_front(stream);
+    }
+
     pub(crate) fn pop(&mut self) -> Option<u32> {
         self.0.iter_mut().find_map(VecDeque::pop_front)
     }

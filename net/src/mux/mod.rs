@@ -12,6 +12,7 @@
 //!
 //! Suggested reading order: [`handshake`] (identity and authentication), [`frame`] (wire format), [`flow`]
 //! (flow control), [`connection`] (state shared by both sides), then the client and server state machines.
+//! Bulk connections are also paced by a [`send_window`].
 //!
 //! - Only the node that opened a connection sends requests on it. A stream carries one call. It starts with
 //!   the request and ends with the last frame of the response, even if the client has canceled it. Until
@@ -26,6 +27,7 @@ pub mod connection;
 pub(crate) mod flow;
 pub mod frame;
 pub mod handshake;
+pub mod send_window;
 pub mod server;
 #[cfg(test)]
 mod tests;

@@ -5,9 +5,17 @@ use std::collections::{BTreeMap, VecDeque};
 use super::client::CALL_HEAD_BYTES;
 use super::connection::FramedConnection;
 use super::flow::{RequestWindow, ResponseWindow, SendQueue, flow_class};
-use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
+use super::frame::{CONTINUES, Header, Kind, LAST};
 use super::handshake::RequestLimits;
 use super::{CloseReason, ResetCode};
+
+/// The end of a response bypasses the send window if it is no longer than this, so that acknowledgments do
+/// not wait behind transfers in the same direction.
+const UNPACED_BYTES_MAX: usize = 256;
+
+/// A response that has waited this long for the send window gets an empty frame. At one tick per second, that
+/// happens every two seconds.
+const KEEP_ALIVE_AFTER_MS: u64 = 1_500;
 
 /// An event received from the client. [`ServerState::payload`] returns its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +40,8 @@ struct Call {
     chunks: VecDeque<Vec<u8>>,
     /// Number of bytes of the first chunk already framed.
     framed_bytes: usize,
+    /// When the call started, or a frame of its response was last written.
+    framed_ms: u64,
     response_window: ResponseWindow,
     /// How the response ends, or `None` if it has not been ended yet.
     completion: Option<Completion>,
@@ -139,10 +149,16 @@ impl ServerState {
         }
         let deadline_ms = (argument > 0).then(|| self.now_ms + u64::from(argument));
         let response_window = ResponseWindow::new(window);
-        let call = Call { size, remaining, deadline_ms, response_window, ..Call::default() };
+        let call =
+            Call { size, remaining, deadline_ms, response_window, framed_ms: self.now_ms, ..Call::default() };
         self.calls.insert(stream, call);
         self.payload_offset = CALL_HEAD_BYTES;
         Ok(ServerEvent::Call { stream, method, size })
+    }
+
+    /// Returns whether the client stops waiting for a call at a fixed time, even if it makes progress.
+    pub(crate) fn has_deadline(&self, stream: u32) -> bool {
+        self.calls.get(&stream).is_some_and(|call| call.deadline_ms.is_some())
     }
 
     /// Returns the payload of the last event.
@@ -213,15 +229,35 @@ impl ServerState {
         expired
     }
 
-    /// Writes pending frames until the output buffer is full.
+    /// Writes an empty frame for each response that waits only for the send window, so that its client does
+    /// not time out. Returns whether there was any. Call it about once per second.
+    pub(crate) fn keep_responses_alive(&mut self, now_ms: u64) -> bool {
+        let unsent = self.wire.unsent().len();
+        for (stream, call) in &mut self.calls {
+            let is_ready = !call.chunks.is_empty() && call.response_window.available() > 0;
+            if is_ready && now_ms >= call.framed_ms + KEEP_ALIVE_AFTER_MS && self.wire.has_capacity() {
+                call.framed_ms = now_ms;
+                let header = Header { flags: CONTINUES, ..Header::new(Kind::Data, *stream, 0) };
+                self.wire.write_frame(header, [&[]; 2]);
+            }
+        }
+        self.wire.unsent().len() > unsent
+    }
+
+    /// Writes pending frames until the output buffer is full, or all of them wait for the send window.
     pub fn write_frames(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.wire.write_control_frames();
+        let mut waiting = Vec::new();
         while self.wire.has_capacity()
             && let Some(stream) = self.send_queue.pop()
         {
-            self.write_response_frame(stream);
+            if !self.write_response_frame(stream) {
+                waiting.push(stream);
+            }
         }
+        waiting.into_iter().rev().for_each(|stream| self.send_queue.push_front(stream));
+        self.wire.end_burst();
     }
 
     /// Takes the streams whose queued chunks have all been framed, so that their handlers can queue more.
@@ -229,9 +265,10 @@ impl ServerState {
         std::mem::take(&mut self.drained)
     }
 
-    /// Writes the next frame of a response, if there is one.
-    fn write_response_frame(&mut self, stream: u32) {
-        let Some(call) = self.calls.get_mut(&stream) else { return };
+    /// Writes the next frame of a response, if there is one. Returns `false` if it must wait for the send
+    /// window. The stream then still counts as scheduled.
+    fn write_response_frame(&mut self, stream: u32) -> bool {
+        let Some(call) = self.calls.get_mut(&stream) else { return true };
         call.is_scheduled = false;
         let is_ended = match (call.chunks.front(), call.completion) {
             (_, Some(Completion::Reset(code))) => {
@@ -239,32 +276,34 @@ impl ServerState {
                 true
             }
             (Some(chunk), end) => {
-                let max_len = PAYLOAD_BYTES_MAX.min(call.response_window.available() as usize);
                 let rest = &chunk[call.framed_bytes..];
-                let next = &rest[..rest.len().min(max_len)];
-                if next.is_empty() {
+                let allowed = &rest[..rest.len().min(call.response_window.available() as usize)];
+                if allowed.is_empty() {
                     // Wait for the client to grant more credit.
-                    return;
+                    return true;
                 }
-                let ends_chunk = next.len() == rest.len();
-                let is_last =
-                    ends_chunk && call.chunks.len() == 1 && matches!(end, Some(Completion::Success));
-                let flags = if ends_chunk { 0 } else { CONTINUES } | if is_last { LAST } else { 0 };
-                self.wire.write_frame(Header { flags, ..Header::new(Kind::Data, stream, 0) }, [next, &[]]);
-                let spent = call.response_window.spend(next.len());
+                let is_last_chunk = call.chunks.len() == 1 && matches!(end, Some(Completion::Success));
+                let Some(length) = write_data(&mut self.wire, stream, allowed, rest.len(), is_last_chunk)
+                else {
+                    call.is_scheduled = true;
+                    return false;
+                };
+                let spent = call.response_window.spend(length);
                 assert!(spent.is_ok(), "BUG: sent more response bytes than the client granted");
-                call.framed_bytes += next.len();
+                let ends_chunk = length == rest.len();
+                call.framed_ms = self.now_ms;
+                call.framed_bytes += length;
                 if ends_chunk {
                     call.chunks.pop_front();
                     call.framed_bytes = 0;
                 }
-                is_last
+                ends_chunk && is_last_chunk
             }
             (None, Some(Completion::Success)) => {
                 self.wire.write_frame(Header { flags: LAST, ..Header::new(Kind::Data, stream, 0) }, [&[]; 2]);
                 true
             }
-            (None, None) => return,
+            (None, None) => return true,
         };
         let has_more = !call.chunks.is_empty() || (call.completion.is_some() && !is_ended);
         if call.chunks.is_empty() {
@@ -277,5 +316,27 @@ impl ServerState {
         } else if has_more {
             self.schedule(stream);
         }
+        true
     }
+}
+
+/// Writes a DATA frame with a prefix of `bytes`, which start the last `remaining` bytes of a chunk. Returns
+/// its length, or `None` if it must wait for the send window.
+fn write_data(
+    wire: &mut FramedConnection,
+    stream: u32,
+    bytes: &[u8],
+    remaining: usize,
+    is_last_chunk: bool,
+) -> Option<usize> {
+    let header = |length| {
+        let end_flags = if is_last_chunk { LAST } else { 0 };
+        let flags = if length < remaining { CONTINUES } else { end_flags };
+        Header { flags, ..Header::new(Kind::Data, stream, 0) }
+    };
+    if is_last_chunk && remaining <= UNPACED_BYTES_MAX {
+        wire.write_frame(header(bytes.len()), [bytes, &[]]);
+        return Some(bytes.len());
+    }
+    wire.write_paced_frame(&[], bytes, header)
 }

@@ -8,6 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use super::client::{ClientEvent, ClientState, OutgoingRequest};
 use super::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
+use super::send_window::tests::TestWindow;
 use super::server::{ServerEvent, ServerState};
 use super::{CloseReason, ResetCode};
 
@@ -293,6 +294,25 @@ fn every_call_ends_once_with_the_right_bytes() {
         let ended = pair.completed + pair.canceled + pair.rejected;
         assert_eq!(ended, usize::from(pair.started_calls), "seed {seed}");
         assert!(pair.completed > 100 && pair.canceled > 10 && pair.rejected > 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn paced_calls_end_with_the_right_bytes_and_release_the_window() {
+    for seed in 0..10 {
+        // Both sides share one window, so each often waits for the other. Long steps make PONGs overdue.
+        let (mut pair, window) = (Pair::new(seed), TestWindow::default());
+        (pair.client.wire.pacer, pair.server.wire.pacer) = (Some(window.pacer()), Some(window.pacer()));
+        for step in 0..3_000 {
+            window.advance([1, 20, 200][step / 200 % 3]);
+            [&pair.client.wire, &pair.server.wire].iter().flat_map(|it| &it.pacer).for_each(|it| it.tick());
+            pair.step(true).unwrap();
+        }
+        pair.finish().unwrap();
+        (0..100).try_for_each(|_| pair.step(false)).unwrap();
+        let ended = pair.completed + pair.canceled + pair.rejected;
+        assert_eq!(ended, usize::from(pair.started_calls), "seed {seed}");
+        assert!(pair.completed > 100 && window.is_unused(), "seed {seed}");
     }
 }
 

@@ -11,12 +11,20 @@ use crate::error::Result;
 use crate::mux::client::{ClientEvent, ClientState, OutgoingRequest};
 use crate::mux::connection::FramedConnection;
 use crate::mux::handshake::HandshakeOutcome;
+use crate::mux::send_window::{Pacer, SharedWindow};
 use crate::mux::{CloseReason, ResetCode};
 use crate::socket::BoxStream;
 
-/// Response window: the number of bytes buffered for a reader, and the initial credit. It is enough to
-/// saturate a fast network for half a millisecond.
+/// Initial response window: the number of bytes buffered for a reader, and the initial credit. It is enough
+/// to saturate a fast network for half a millisecond.
 pub const RESPONSE_WINDOW_BYTES: u32 = 256 << 10;
+
+/// The largest window that a stream asks for. It fills 1 Gbit/s at a round trip of 100 ms.
+const RESPONSE_WINDOW_BYTES_MAX: u32 = 16 << 20;
+
+/// A window limits its stream if the reader takes all of it within this many round trips. Credit is granted
+/// by half windows, so a stream that waits only for credit needs up to two.
+const LIMITED_ROUND_TRIPS: u64 = 3;
 
 /// Maximum size of a unary response or of one chunk. Real messages are far smaller.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
@@ -44,6 +52,8 @@ struct ClientSide {
     responses: BTreeMap<u32, ResponseBuffer>,
     /// The reason that the connection accepts no new calls.
     close_reason: Option<String>,
+    /// The round trip of the handshake, or 0 if response windows never grow.
+    round_trip_ms: u64,
 }
 
 /// The part of a response that has been received but not read.
@@ -56,6 +66,12 @@ struct ResponseBuffer {
     /// `None` until the response has ended or failed.
     outcome: Option<Result<(), RequestError>>,
     reader: Option<Waker>,
+    window_bytes: u32,
+    /// The bytes that the reader has taken since `taken_since_ms`. Both restart after each whole window.
+    taken_bytes: usize,
+    taken_since_ms: u64,
+    /// How long the reader took for the last whole window of the current size.
+    window_ms: Option<u64>,
 }
 
 impl ResponseBuffer {
@@ -65,7 +81,15 @@ impl ResponseBuffer {
         // window could never finish.
         let buffered: usize = self.chunks.iter().map(Vec::len).sum();
         let buffered = if buffered == 0 { 0 } else { buffered + self.partial_chunk.len() };
-        RESPONSE_WINDOW_BYTES.saturating_sub(u32::try_from(buffered).unwrap_or(u32::MAX))
+        self.window_bytes.saturating_sub(u32::try_from(buffered).unwrap_or(u32::MAX))
+    }
+
+    fn record_taken(&mut self, bytes: usize, now_ms: u64) {
+        self.taken_bytes += bytes;
+        if self.taken_bytes >= self.window_bytes as usize {
+            self.window_ms = Some(now_ms.saturating_sub(self.taken_since_ms));
+            (self.taken_bytes, self.taken_since_ms) = (0, now_ms);
+        }
     }
 
     fn wake(&mut self) {
@@ -170,7 +194,7 @@ pub struct Request {
     pub method: u16,
     pub is_urgent: bool,
     pub body: Vec<u8>,
-    /// How long the caller waits for the response.
+    /// How long the caller waits for the response, or `None` if it waits as long as there is progress.
     pub timeout_ms: Option<u64>,
 }
 
@@ -182,9 +206,15 @@ impl Client {
         clock: Clock,
     ) -> (Self, impl Future<Output = Result<()>> + use<>) {
         let mux = ClientState::new(negotiated.peer.limits, clock());
-        let side = ClientSide { mux, responses: BTreeMap::new(), close_reason: None };
+        let side = ClientSide { mux, responses: BTreeMap::new(), close_reason: None, round_trip_ms: 0 };
         let shared = Shared::new(side, clock);
         (Self(Rc::clone(&shared)), drive_connection(shared, stream, || ()))
+    }
+
+    /// Makes requests wait for room in `window`, and lets response windows grow to suit `round_trip_ms`.
+    pub fn pace(&self, window: Box<dyn SharedWindow>, round_trip_ms: u64) {
+        self.0.with(|side| side.round_trip_ms = round_trip_ms);
+        self.0.pace(window);
     }
 
     /// Returns the reason that the connection accepts no new calls, or `None` if it is open.
@@ -236,7 +266,9 @@ impl Client {
                     "the request cannot be sent over this connection".to_owned(),
                 ));
             };
-            side.responses.insert(stream, ResponseBuffer { is_unary, ..ResponseBuffer::default() });
+            let (window_bytes, taken_since_ms) = (RESPONSE_WINDOW_BYTES, now_ms);
+            let response = ResponseBuffer { is_unary, window_bytes, taken_since_ms, ..Default::default() };
+            side.responses.insert(stream, response);
             Ok(stream)
         })?;
         Ok(PendingResponse { shared: Rc::clone(&self.0), stream })
@@ -259,7 +291,7 @@ pub struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Returns the next chunk, or `None` at the end of the response.
+    /// Returns the next chunk, or `None` at the end of the response. Dropping the future loses nothing.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, RequestError> {
         let chunk = poll_fn(|cx| {
             self.shared.with(|side| {
@@ -277,17 +309,52 @@ impl PendingResponse {
             })
         });
         let chunk = chunk.await?;
-        if chunk.is_some() {
-            self.shared.update(|side| {
-                if let Some(response) = side.responses.get(&self.stream) {
-                    side.mux.grant_credit(self.stream, response.window());
-                }
-            });
+        if let Some(chunk) = &chunk {
+            self.update_credit(|response| response.record_taken(chunk.len(), self.shared.now_ms()));
         }
         Ok(chunk)
     }
 
-    /// Waits for a unary response and returns it.
+    /// Applies `change`, and grants the credit that it frees.
+    fn update_credit(&self, change: impl FnOnce(&mut ResponseBuffer)) {
+        self.shared.update(|side| {
+            if let Some(response) = side.responses.get_mut(&self.stream) {
+                change(response);
+                side.mux.grant_credit(self.stream, response.window());
+            }
+        });
+    }
+
+    /// Returns twice the response window if the round trip limits the stream. That is not so on a fast
+    /// network, on a narrow link, or for a slow reader.
+    pub fn wanted_window(&self) -> Option<u32> {
+        self.shared.with(|side| {
+            let response = side.responses.get(&self.stream).filter(|it| it.outcome.is_none())?;
+            let window_ms = response.window_ms.filter(|ms| *ms < LIMITED_ROUND_TRIPS * side.round_trip_ms)?;
+            // A busy peer may have delayed the handshake.
+            let measured_ms = side.mux.wire.pacer.as_ref().and_then(Pacer::round_trip_ms);
+            let is_limited = measured_ms.is_none_or(|ms| window_ms < LIMITED_ROUND_TRIPS * ms);
+            let wanted = response.window_bytes.saturating_mul(2).min(RESPONSE_WINDOW_BYTES_MAX);
+            (is_limited && wanted > response.window_bytes).then_some(wanted)
+        })
+    }
+
+    /// Grows the response window to `bytes`. It never shrinks, because credit cannot be taken back.
+    pub fn set_window(&mut self, bytes: u32) {
+        self.update_credit(|response| {
+            if bytes > response.window_bytes {
+                (response.window_bytes, response.window_ms) = (bytes, None);
+            }
+        });
+    }
+
+    /// Returns when the call last made progress. Other calls' responses and PONGs are not progress,
+    /// unless the request is waiting for its turn on the link.
+    pub fn progress_ms(&self) -> Option<u64> {
+        self.shared.with(|side| side.mux.progress_ms(self.stream))
+    }
+
+    /// Waits for a unary response and returns it. Dropping the future loses nothing.
     pub async fn read_all(&mut self) -> Result<Vec<u8>, RequestError> {
         self.next().await?;
         let response = self.shared.with(|side| side.responses.remove(&self.stream));

@@ -13,6 +13,7 @@ use super::Clock;
 use crate::error::{Error, Result};
 use crate::mux::CloseReason;
 use crate::mux::connection::FramedConnection;
+use crate::mux::send_window::{Pacer, SharedWindow};
 use crate::socket::BoxStream;
 
 /// Number of read and write rounds before the driver yields. At 64 KiB each, they take about 0.25 ms in
@@ -69,7 +70,11 @@ impl<S: ConnectionSide> Shared<S> {
         result
     }
 
-    fn wake(&self) {
+    pub(crate) fn pace(&self, window: Box<dyn SharedWindow>) {
+        self.update(|side| side.framed_connection().pacer = Some(Pacer::new(window)));
+    }
+
+    pub(crate) fn wake(&self) {
         if let Some(driver) = self.driver_waker.take() {
             driver.wake();
         }
@@ -91,6 +96,9 @@ impl<S: ConnectionSide> Shared<S> {
     pub(crate) fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
         *self.driver_waker.borrow_mut() = Some(cx.waker().clone());
         let mut side = self.side.borrow_mut();
+        if let Some(pacer) = &mut side.framed_connection().pacer {
+            pacer.set_waker(cx.waker());
+        }
         let result = match self.keepalive_error.get() {
             Some(reason) => Err(reason.into()),
             None => self.poll_io(&mut *side, stream, cx),
@@ -187,7 +195,11 @@ pub(crate) async fn drive_connection<S: ConnectionSide>(
     struct CloseGuard<S: ConnectionSide>(Rc<Shared<S>>);
     impl<S: ConnectionSide> Drop for CloseGuard<S> {
         fn drop(&mut self) {
-            self.0.with(|side| side.on_closed("the connection was closed"));
+            self.0.with(|side| {
+                side.on_closed("the connection was closed");
+                // Calls may keep the state alive, but must not keep a share of the send window.
+                side.framed_connection().pacer = None;
+            });
         }
     }
     let guard = CloseGuard(shared);

@@ -12,6 +12,7 @@ use super::driver::{ConnectionSide, Shared, drive_connection};
 use crate::error::Result;
 use crate::mux::connection::FramedConnection;
 use crate::mux::handshake::RequestLimits;
+use crate::mux::send_window::SharedWindow;
 use crate::mux::server::{ServerEvent, ServerState};
 use crate::mux::{CloseReason, ResetCode};
 use crate::socket::BoxStream;
@@ -33,6 +34,7 @@ struct ServerSide {
 
 struct IncomingRequest {
     method: u16,
+    has_deadline: bool,
     size: usize,
     body: Vec<u8>,
     memory: Reservation,
@@ -81,8 +83,8 @@ impl ConnectionSide for ServerSide {
                         self.mux.end(stream, Some(refusal(&self.pool, size as u64)));
                         continue;
                     };
-                    let body = Vec::with_capacity(size);
-                    self.receive(stream, IncomingRequest { method, size, body, memory });
+                    let (body, has_deadline) = (Vec::with_capacity(size), self.mux.has_deadline(stream));
+                    self.receive(stream, IncomingRequest { method, has_deadline, size, body, memory });
                 }
                 ServerEvent::RequestData { stream } => {
                     if let Some(request) = self.receiving.remove(&stream) {
@@ -145,6 +147,8 @@ fn refusal(pool: &Pool, bytes: u64) -> ResetCode {
 /// A completely received request.
 pub struct Request {
     pub method: u16,
+    /// Whether the client stops waiting at a fixed time, even if the call makes progress.
+    pub has_deadline: bool,
     pub body: Vec<u8>,
     pub responder: Responder,
     /// Memory reserved for the body. Hold it as long as the body, or data derived from it, is alive.
@@ -173,20 +177,33 @@ impl Server {
         let driver_shared = Rc::clone(&shared);
         let driver = drive_connection(Rc::clone(&shared), stream, move || {
             for (stream, request) in driver_shared.with(|side| std::mem::take(&mut side.ready)) {
-                let IncomingRequest { method, body, memory, .. } = request;
+                let IncomingRequest { method, has_deadline, body, memory, .. } = request;
                 let sender = ChunkSender { shared: Rc::clone(&driver_shared), stream };
-                serve(Request { method, body, responder: Responder { sender }, memory });
+                serve(Request { method, has_deadline, body, responder: Responder { sender }, memory });
             }
         });
         (Self(shared), driver)
     }
 
-    /// Cancels expired calls and runs the keepalive check. Call it about once per second.
+    /// Makes responses wait for room in `window`.
+    pub fn pace(&self, window: Box<dyn SharedWindow>) {
+        self.0.pace(window);
+    }
+
+    /// Returns whether a request for `method` that has no deadline has arrived only in part.
+    pub fn is_receiving_without_deadline(&self, method: u16) -> bool {
+        self.0.with(|side| side.receiving.values().any(|it| it.method == method && !it.has_deadline))
+    }
+
+    /// Cancels expired calls and runs the keepalive checks. Call it about once per second.
     pub fn tick(&self) {
         let now_ms = self.0.now_ms();
         let expired = self.0.with(|side| side.mux.cancel_expired(now_ms));
         if !expired.is_empty() {
             self.0.update(|side| expired.into_iter().for_each(|stream| side.cancel(stream)));
+        }
+        if self.0.with(|side| side.mux.keep_responses_alive(now_ms)) {
+            self.0.wake();
         }
         self.0.tick(false);
     }

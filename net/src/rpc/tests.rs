@@ -31,7 +31,9 @@ fn request(method: u16, bytes: usize) -> Request {
 
 async fn handle(request: server::Request) {
     let bytes = request.body.len() as u64 * if request.method == EXPAND { 10 } else { 1 };
-    let Some(server::Request { method, body, responder, memory }) = request.grow_to(bytes) else { return };
+    let Some(server::Request { method, body, responder, memory, .. }) = request.grow_to(bytes) else {
+        return;
+    };
     match method {
         ECHO | EXPAND => assert!(responder.sender().send(body).await),
         STREAM => {

@@ -132,7 +132,11 @@ impl RpcDispatcher {
             }
 
             // Replication and repair.
-            RpcMethod::Write => data()?.replica.write(&body).await,
+            RpcMethod::Write => data()?.replica.write(&body).await.inspect(|response| {
+                if remote_write::reports_stored_batch(response) {
+                    responder.record_stored();
+                }
+            }),
             RpcMethod::RegisterFields => data()?.replica.register_fields(&body).await,
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
             RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,

@@ -56,7 +56,8 @@ impl Services {
     pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget) -> Self {
         let pools = RequestPools::new(&cores, config.coordinator.write_timeout.std());
         let backend = WriteBackend::new(cores.clone(), config.engine.shards_per_node);
-        let writer = Rc::new(Writer::with_memory(backend, pools.writes.clone()));
+        let writer = Writer::with_memory(backend, pools.writes.clone());
+        let writer = Rc::new(writer.with_compression(config.nodes.compression));
         let rejects = writer.rejects.run(cores.clone(), writer.backend().clone(), writer.buffers.limits);
         cores.runtime().spawn(Priority::Background, rejects);
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));

@@ -44,6 +44,7 @@ pub(crate) mod tests;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use tidemark_engine::data::Batch;
 use tidemark_line_protocol::{Points, Step};
 use tidemark_memory::Pool;
 use tidemark_meta::{Feature, RetentionPolicyInfo};
@@ -91,6 +92,8 @@ pub struct Writer<B> {
     pub taps: SubscriberQueues,
     /// Records rejected lines for SHOW REJECTS.
     pub rejects: RejectCollector,
+    /// Whether every batch that shrinks is compressed, as `nodes.compression` asks.
+    compresses_all: bool,
 }
 
 impl<B: Backend> Writer<B> {
@@ -109,7 +112,13 @@ impl<B: Backend> Writer<B> {
             late_tracker: LateTracker::default(),
             taps: SubscriberQueues::default(),
             rejects: RejectCollector::default(),
+            compresses_all: false,
         }
+    }
+
+    /// With `compresses_all`, compresses every batch that shrinks, not only those for which it saves time.
+    pub(crate) fn with_compression(self, compresses_all: bool) -> Self {
+        Self { compresses_all, ..self }
     }
 
     pub fn backend(&self) -> &B {
@@ -276,9 +285,11 @@ impl<B: Backend> Writer<B> {
     }
 
     async fn compress(&self, batches: &mut [RoutedBatch], work: &mut Workspace<'_>) {
-        for routed in batches.iter_mut().filter(|routed| routed.write.batch.is_worth_compressing()) {
+        let compress = if self.compresses_all { Batch::compress_if_smaller } else { Batch::compress };
+        let is_wanted = |batch: &Batch| self.compresses_all || batch.is_worth_compressing();
+        for routed in batches.iter_mut().filter(|routed| is_wanted(&routed.write.batch)) {
             if self.backend.metadata().supports(Feature::CompressedBatches) {
-                work.compress(routed);
+                work.compress(routed, compress);
                 self.backend.yield_now().await;
             }
         }

@@ -319,6 +319,26 @@ fn long_keys_are_compressed_once_all_nodes_can_read_them() {
 }
 
 #[test]
+fn compression_setting_shrinks_batches_of_numbers_and_enlarges_none() {
+    let sent = |lines: i64, feature_level, compression| {
+        let backend = fake_backend(0);
+        Arc::make_mut(&mut backend.meta.borrow_mut()).feature_level = feature_level;
+        let writer = Writer::new(backend).with_compression(compression);
+        let line = |at| format!("cpu,host=server{},region=eu-west idle={}.5,user=3 {NOW}\n", at, at % 7);
+        write(&writer, &String::from_iter((0..lines).map(line))).expect("write failed");
+        let bytes: usize = sent_batches(&writer).iter().map(|(_, batches)| batches.concat().len()).sum();
+        (bytes, rows(&writer))
+    };
+    for lines in [1, 30, 1000] {
+        let (plain, compressed) = (sent(lines, 6, false), sent(lines, 6, true));
+        let bytes_max = if lines == 1 { plain.0 } else { plain.0 * 9 / 10 };
+        assert!(compressed.0 <= bytes_max, "{lines} lines: {} of {} bytes", compressed.0, plain.0);
+        assert_eq!(compressed.1, plain.1);
+        assert_eq!(sent(lines, 5, true), plain, "an older node could not read the batches");
+    }
+}
+
+#[test]
 fn failed_send_does_not_stop_the_rest_of_the_body() {
     let writer = Writer::new(fake_backend(0));
     *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());

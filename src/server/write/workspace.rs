@@ -1,6 +1,7 @@
 //! The state of one write: its input, its batches and the memory that they take. It decides when the batches
 //! must be sent, by the rules in [`buffers`](super::buffers).
 
+use tidemark_engine::data::Batch;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_memory::Reservation;
@@ -103,10 +104,10 @@ impl<'b> Workspace<'b> {
         Outgoing { batches, lines, _memory: overflow }
     }
 
-    /// Compresses a batch, and counts its second copy until the next step.
-    pub(super) fn compress(&mut self, routed: &mut RoutedBatch) {
+    /// Applies `compress` to a batch, and counts its second copy until the next step.
+    pub(super) fn compress(&mut self, routed: &mut RoutedBatch, compress: fn(&mut Batch)) {
         let before = routed.bytes();
-        routed.write.batch.compress();
+        compress(&mut routed.write.batch);
         self.memory.set(self.memory.bytes() + (routed.bytes() - before) as u64);
     }
 

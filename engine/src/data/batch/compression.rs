@@ -32,13 +32,22 @@ impl Batch {
     /// Compresses the encoded form, unless that saves too little. Releases before feature level 6 cannot read
     /// the result.
     pub fn compress(&mut self) {
+        self.compress_by(RATIO_MIN);
+    }
+
+    /// Like [`compress`](Self::compress), but keeps any saving. This suits links that are slower than LZ4.
+    pub fn compress_if_smaller(&mut self) {
+        self.compress_by(1);
+    }
+
+    fn compress_by(&mut self, ratio_min: usize) {
         if self.expanded.is_some() || self.bytes.len() > BYTES_MAX {
             return;
         }
         let (plain, trailer) = self.bytes.split_at(self.bytes.len() - trailer_length(&self.bytes));
         let (header, tables) = plain.split_at(HEADER_BYTES);
         let block = lz4_flex::block::compress(tables);
-        if block.len() * RATIO_MIN <= tables.len() {
+        if block.len() * ratio_min < tables.len() {
             let encoded = [header, &block, trailer].concat();
             self.expanded = Some(std::mem::replace(&mut self.bytes, encoded));
             self.bytes[3] |= COMPRESSED;

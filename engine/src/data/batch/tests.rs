@@ -111,6 +111,19 @@ fn batch_stays_plain_where_compression_does_not_pay() {
     assert_eq!(random.as_bytes().len(), random.plain_len());
 }
 
+#[test]
+fn batch_that_shrinks_by_less_than_half_can_be_compressed_and_read() {
+    let hash = |at: u64| format!("{:016x}", series_key::hash(&at.to_le_bytes()));
+    let plain = with_labels(|at| (0..20).map(|part| hash(20 * at + part.min(15))).collect());
+    let mut batch = plain.clone();
+    batch.compress();
+    assert_eq!(batch.as_bytes(), plain.as_bytes());
+    batch.compress_if_smaller();
+    assert!(batch.as_bytes().len() < plain.as_bytes().len());
+    let received = Batch::from_bytes(batch.as_bytes().to_vec()).expect("failed to parse the batch");
+    assert_eq!(contents(&received), contents(&plain));
+}
+
 proptest! {
     /// Series and timestamps may be in any order.
     #[test]

@@ -151,6 +151,11 @@ pub fn decode_write_results(
     }
 }
 
+/// Returns whether the response to a write request reports any batch as stored.
+pub(crate) fn reports_stored_batch(mut response: &[u8]) -> bool {
+    std::iter::from_fn(|| ReplicaWriteResult::take(&mut response).ok()).any(|result| result.is_stored())
+}
+
 /// Converts the outcome of a write RPC to one result per batch, or to an error message.
 pub(crate) fn write_results_from_rpc(
     response: Result<Vec<u8>, RpcError>,

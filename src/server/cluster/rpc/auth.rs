@@ -6,11 +6,13 @@ use tidemark_engine::data::NodeId;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_runtime::SharedAtomics;
 
+use super::hint_arrivals::HintArrivals;
 use super::log_limit::LogRateLimiter;
 use super::method::RpcMethod;
+use super::send_windows::SendWindows;
 
-/// Authentication settings for the RPC port, shared by all cores. Without a secret or TLS, the port must not
-/// be reachable from other hosts.
+/// Authentication settings for the RPC port, and the other state that the connections of all cores share.
+/// Without a secret or TLS, the port must not be reachable from other hosts.
 #[derive(Clone, Default)]
 pub struct RpcAuth {
     pub secret: Option<Secret>,
@@ -21,6 +23,8 @@ pub struct RpcAuth {
     /// Limits how often connection failures are logged.
     pub log_limiter: LogRateLimiter,
     pub identity: NodeIdentity,
+    pub send_windows: SendWindows,
+    pub hint_arrivals: HintArrivals,
 }
 
 /// The IDs of the cluster, the node and the process, each 0 until assigned. All cores share them, because any

@@ -60,7 +60,7 @@ pub trait Nodes: 'static {
         self.call(node, method, body, timeout)
     }
 
-    /// Returns the monotonic time at which hints last arrived on any core: a write on the bulk lane was
+    /// Returns the monotonic time at which hints last arrived on any core: a `Write` from `call_bulk` was
     /// stored, or was being received while no earlier one stood rejected. Returns `None` if none ever did.
     fn hints_arrived_ns(&self) -> Option<u64> {
         None

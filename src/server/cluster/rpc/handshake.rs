@@ -18,6 +18,7 @@ use tidemark_runtime::{Priority, Runtime};
 use super::auth::{NodeTls, RpcAuth};
 use super::error::RpcError;
 use super::method::RpcMethod;
+use super::send_windows::PeerWindow;
 
 /// Time limit for connection setup, including TCP, TLS and the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,6 +87,10 @@ impl Handshaker {
         Rc::new(move || runtime.monotonic_ms())
     }
 
+    pub(super) fn send_window(&self, node: NodeId) -> PeerWindow {
+        self.auth.send_windows.get(node, &self.runtime)
+    }
+
     /// Builds this node's side of a handshake, with a new nonce.
     fn new_handshake_identity(&self) -> Result<HandshakeInfo, Error> {
         let (cluster, NodeId(node)) = self.auth.identity.get();
@@ -119,18 +124,23 @@ impl Handshaker {
                 traffic_class,
                 expected.0,
             );
+            let started_ns = self.runtime.monotonic_ns();
             let negotiated = perform_handshake(&mut stream, handshake).await?;
-            Ok((stream, negotiated))
+            Ok((stream, negotiated, (self.runtime.monotonic_ns() - started_ns) / 1_000_000))
         };
         let connected = self.runtime.timeout(HANDSHAKE_TIMEOUT, connected).await;
-        let (stream, negotiated) =
+        let (stream, negotiated, round_trip_ms) =
             connected.unwrap_or(Err(Error::Timeout("timed out connecting to the node")))?;
         if expected != NodeId(0) && self.is_superseded(negotiated.peer.incarnation) {
             return Err(
                 std::io::Error::other("another process has taken over the node at this address").into()
             );
         }
-        Ok(Client::new(stream, &negotiated, self.clock()))
+        let (client, io_task) = Client::new(stream, &negotiated, self.clock());
+        if traffic_class == TrafficClass::Bulk {
+            client.pace(Box::new(self.send_window(expected)), round_trip_ms);
+        }
+        Ok((client, io_task))
     }
 
     /// Performs the server side of TLS and the handshake on a newly accepted stream.

@@ -105,6 +105,11 @@ impl RpcMethod {
         Self::ALL.iter().copied().find(|method| method.number() == number)
     }
 
+    /// Returns true if the method always uses the bulk lane, because its request or response may be large.
+    pub(crate) fn is_bulk(self) -> bool {
+        self.priority() == Priority::Query || matches!(self, Self::ImportFiles | Self::SnapshotPiece)
+    }
+
     /// Returns true if the method has no side effects. The server cancels it when the caller stops waiting.
     pub(crate) fn is_read_only(self) -> bool {
         matches!(

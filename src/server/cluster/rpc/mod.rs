@@ -5,7 +5,8 @@
 //!
 //! [`client::Nodes`] is a core's interface for sending RPCs, and [`peers::Peers`] implements it.
 //! [`server::Server`] passes inbound RPCs to a [`service::Service`]. Both sides build on `tidemark_net::rpc`
-//! and authenticate with [`auth::RpcAuth`]. Each core has its own connections.
+//! and authenticate with [`auth::RpcAuth`]. Each core has its own connections, and the bulk
+//! connections to a peer share one of the [`send_windows`].
 //!
 //! This module must not know what a body contains, and uses no other part of `cluster`.
 
@@ -14,10 +15,12 @@ pub(crate) mod auth;
 pub(crate) mod client;
 pub(crate) mod error;
 pub(crate) mod handshake;
+pub(crate) mod hint_arrivals;
 pub(crate) mod log_limit;
 pub(crate) mod method;
 pub(crate) mod peer;
 pub(crate) mod peers;
+pub(crate) mod send_windows;
 pub(crate) mod server;
 pub(crate) mod service;
 #[cfg(all(test, feature = "sim"))]

@@ -1,7 +1,7 @@
 //! One core's view of a peer: its connections and its response latency.
 //!
 //! Each peer has two connections: a low-latency one for writes and control traffic, and a bulk one for large
-//! responses. The first RPC opens a connection. A failed connection is retried with a short backoff and then
+//! transfers. The first RPC opens a connection. A failed connection is retried with a short backoff and then
 //! on every housekeeping tick (about once a second), so that a recovered node is detected quickly. Until a
 //! retry succeeds, RPCs on the low-latency connection fail immediately. An RPC on the bulk connection makes
 //! an attempt of its own, because that connection is not retried and its error may be outdated.
@@ -17,11 +17,12 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::TrafficClass;
 use tidemark_net::rpc::client::Client;
-use tidemark_runtime::{PlainError, Priority};
+use tidemark_runtime::PlainError;
 
 use super::client::NodeState;
 use super::handshake::Handshaker;
 use super::method::RpcMethod;
+use super::send_windows::PeerWindow;
 
 /// A bulk connection is closed after being idle for this long.
 const IDLE_TIMEOUT_MS: u64 = 60_000;
@@ -48,6 +49,9 @@ pub(crate) struct Peer {
     pub bulk: Rc<Link>,
     pub latency: LatencyTracker,
     unreachable_since_ns: Cell<Option<u64>>,
+    window: PeerWindow,
+    /// A copy from the window, so that a write takes no lock.
+    is_narrow: Cell<bool>,
 }
 
 impl Peer {
@@ -69,11 +73,14 @@ impl Peer {
             })
         };
         let (latency, unreachable_since_ns) = Default::default();
+        let window = handshaker.send_window(node);
         Self {
             low_latency: link(TrafficClass::LowLatency),
             bulk: link(TrafficClass::Bulk),
             latency,
             unreachable_since_ns,
+            is_narrow: Cell::new(window.is_narrow()),
+            window,
         }
     }
 
@@ -83,14 +90,16 @@ impl Peer {
         self.bulk.set_state(State::Idle);
     }
 
-    /// Returns the connection for `method`. Methods with large responses use the bulk connection, so that
-    /// they do not delay write acknowledgments.
+    /// Returns the connection for a call with a deadline. On a narrow link, writes use the bulk connection,
+    /// where the send window keeps them from delaying heartbeats and leases.
     pub(crate) fn link(&self, method: RpcMethod) -> &Rc<Link> {
-        if method.priority() == Priority::Query { &self.bulk } else { &self.low_latency }
+        if method == RpcMethod::Write && self.is_narrow.get() { &self.bulk } else { &self.low_latency }
     }
 
-    /// Records when the node became unreachable. Called on every housekeeping tick.
+    /// Records when the node became unreachable, and whether its link is narrow. Called on every housekeeping
+    /// tick.
     pub(crate) fn update_reachability(&self, now_ns: u64) {
+        self.is_narrow.set(self.window.is_narrow());
         let is_unreachable = self.state(now_ns) == NodeState::Unreachable;
         self.unreachable_since_ns
             .set(is_unreachable.then(|| self.unreachable_since_ns.get().unwrap_or(now_ns)));
@@ -293,7 +302,7 @@ impl Link {
             Ok(dialed) => dialed,
             Err(error) => {
                 let reason = format!("{address}: {error}");
-                self.log_failure(&reason);
+                self.record_failure(&reason);
                 self.set_state(State::Failing(reason));
                 return self.retry_with_backoff().await;
             }
@@ -310,7 +319,7 @@ impl Link {
             matches!(&*self.state.borrow(), State::Open(client) if client.close_reason().is_some());
         if let Err(error) = result {
             let reason = format!("{address}: {error}");
-            self.log_failure(&reason);
+            self.record_failure(&reason);
             if is_still_active_connection {
                 self.set_state(State::Failing(reason));
             }
@@ -336,7 +345,8 @@ impl Link {
         }
     }
 
-    fn log_failure(&self, reason: &str) {
+    fn record_failure(&self, reason: &str) {
+        self.handshaker.send_window(self.node).reset();
         if self.handshaker.auth.log_limiter.try_acquire(reason, self.handshaker.runtime.wall_ns()) {
             tracing::info!(node = self.node.0, reason, "connection to a peer node failed");
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tidemark_engine::data::NodeId;
 use tidemark_meta::{ClusterMeta, NodeInfo};
-use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
+use tidemark_net::rpc::client::{Client, PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::admission::{self, Admission};
@@ -18,7 +18,7 @@ use super::client::{NodeState, Nodes, ResponseStream};
 use super::error::RpcError;
 use super::handshake::{Handshaker, timeout_message};
 use super::method::RpcMethod;
-use super::peer::{Addresses, Peer};
+use super::peer::{Addresses, Link, Peer};
 
 /// One core's connections to all peers. Cheap to clone.
 #[derive(Clone)]
@@ -112,23 +112,44 @@ impl Inner {
         }
     }
 
-    /// Connects if necessary and sends a request. `timeout` applies only to connecting.
-    async fn send(
-        &self,
-        peer: &Peer,
-        method: RpcMethod,
-        body: Vec<u8>,
-        is_unary: bool,
-        timeout: Duration,
-    ) -> Result<PendingResponse, RpcError> {
-        // A stream has no overall deadline, since `timeout` applies to each chunk.
-        let timeout_ms = is_unary.then_some(timeout.as_millis() as u64);
-        let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
+    /// Returns the connection of `link`, which it opens if necessary.
+    async fn connect(&self, link: &Rc<Link>, timeout: Duration) -> Result<Rc<Client>, RpcError> {
+        let connected = self.handshaker.runtime.timeout(timeout, link.client()).await;
         let timed_out = || Err(format!("timed out connecting to the node after {timeout:?}").into());
-        let client = connected.unwrap_or_else(timed_out).map_err(|error| RpcError::NotSent(error.into()))?;
-        let is_urgent = method.priority() == Priority::Control;
-        let request = Request { method: method.number(), is_urgent, body, timeout_ms };
-        Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)
+        connected.unwrap_or_else(timed_out).map_err(|error| RpcError::NotSent(error.into()))
+    }
+}
+
+/// Builds a request. With `time_limit`, the peer cancels it after that time.
+fn request(method: RpcMethod, body: Vec<u8>, time_limit: Option<Duration>) -> Request {
+    let (is_urgent, timeout_ms) =
+        (method.priority() == Priority::Control, time_limit.map(|limit| limit.as_millis() as u64));
+    Request { method: method.number(), is_urgent, body, timeout_ms }
+}
+
+/// Waits for `read`, which may be dropped and repeated. Returns `None` after `timeout` without progress.
+async fn read_while_progressing<T>(
+    runtime: &Runtime,
+    response: &mut PendingResponse,
+    timeout: Duration,
+    read: impl AsyncFn(&mut PendingResponse) -> T,
+) -> Option<T> {
+    let mut remaining = timeout;
+    loop {
+        if let Some(result) = runtime.timeout(remaining, read(response)).await {
+            return Some(result);
+        }
+        let progress_ms = response.progress_ms()?;
+        let idle = Duration::from_millis(runtime.monotonic_ms().saturating_sub(progress_ms));
+        remaining = timeout.checked_sub(idle).filter(|remaining| !remaining.is_zero())?;
+    }
+}
+
+/// Returns the error for a unary call that has timed out.
+fn timeout_error(response: &PendingResponse, timeout: Duration) -> RpcError {
+    match response.is_sent() {
+        true => RpcError::Unknown(timeout_message(timeout)),
+        false => RpcError::NotSent(format!("the node had no capacity for the request within {timeout:?}")),
     }
 }
 
@@ -174,12 +195,16 @@ impl Nodes for Peers {
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
+        if method.is_bulk() {
+            return self.call_bulk(node, method, body, timeout);
+        }
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let (runtime, peer) = (&inner.handshaker.runtime, inner.peer(node));
             let started_ns = runtime.monotonic_ns();
             let in_flight = is_latency_tracked(method).then(|| peer.latency.begin(started_ns));
-            let mut response = inner.send(&peer, method, body, true, timeout).await?;
+            let request = request(method, body, Some(timeout));
+            let mut response = inner.connect(peer.link(method), timeout).await?.call(request)?;
             let remaining = timeout.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
             match runtime.timeout(remaining, response.read_all()).await {
                 Some(result) => {
@@ -188,12 +213,31 @@ impl Nodes for Peers {
                     }
                     Ok(result?)
                 }
-                None if response.is_sent() => Err(RpcError::Unknown(timeout_message(timeout))),
-                None => Err(RpcError::NotSent(format!(
-                    "the node had no capacity for the request within {timeout:?}"
-                ))),
+                None => Err(timeout_error(&response, timeout)),
             }
         })
+    }
+
+    fn call_bulk(
+        &self,
+        node: NodeId,
+        method: RpcMethod,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
+        let inner = Rc::clone(&self.0);
+        Box::pin(async move {
+            let (runtime, peer) = (&inner.handshaker.runtime, inner.peer(node));
+            let mut response = inner.connect(&peer.bulk, timeout).await?.call(request(method, body, None))?;
+            match read_while_progressing(runtime, &mut response, timeout, PendingResponse::read_all).await {
+                Some(result) => Ok(result?),
+                None => Err(timeout_error(&response, timeout)),
+            }
+        })
+    }
+
+    fn hints_arrived_ns(&self) -> Option<u64> {
+        self.0.handshaker.auth.hint_arrivals.last_ns()
     }
 
     fn call_at(
@@ -238,7 +282,8 @@ impl Nodes for Peers {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let peer = inner.peer(node);
-            let response = inner.send(&peer, method, body, false, timeout).await?;
+            let link = if method.is_bulk() { &peer.bulk } else { peer.link(method) };
+            let response = inner.connect(link, timeout).await?.call_streaming(request(method, body, None))?;
             Ok(Box::new(TimedResponseStream { response, timeout, runtime: inner.handshaker.runtime.clone() })
                 as Box<dyn ResponseStream>)
         })
@@ -254,13 +299,21 @@ struct TimedResponseStream {
 impl ResponseStream for TimedResponseStream {
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>> {
         Box::pin(async move {
-            let chunk = self.runtime.timeout(self.timeout, self.response.next()).await;
-            match chunk {
+            let read = PendingResponse::next;
+            match read_while_progressing(&self.runtime, &mut self.response, self.timeout, read).await {
                 Some(chunk) => Ok(chunk?),
                 None if self.response.is_sent() => Err(RpcError::Unknown(timeout_message(self.timeout))),
                 None => Err(RpcError::Busy),
             }
         })
+    }
+
+    fn wanted_window(&self) -> Option<u32> {
+        self.response.wanted_window()
+    }
+
+    fn set_window(&mut self, bytes: u32) {
+        self.response.set_window(bytes);
     }
 }
 

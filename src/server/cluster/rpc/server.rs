@@ -14,13 +14,14 @@ use tidemark_engine::data::NodeId;
 use tidemark_memory::{Pool, Reservation};
 use tidemark_net::Error;
 use tidemark_net::budget::{Budget, ConnectionAccount, Usage};
-use tidemark_net::mux::handshake::HandshakeError;
+use tidemark_net::mux::handshake::{HandshakeError, HandshakeInfo, HandshakeOutcome, TrafficClass};
 use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{Priority, Runtime};
 
 use super::error::RpcError;
 use super::handshake::{Handshaker, REQUEST_WINDOW};
+use super::hint_arrivals::HintArrivals;
 use super::method::RpcMethod;
 use super::service::{Responder, Service};
 
@@ -84,6 +85,9 @@ impl Server {
         let mut bytes = self.pending_handshakes.get() * CONNECTION_BYTES;
         self.for_each_connection(|connection| {
             connection.tick();
+            if connection.is_receiving_without_deadline(RpcMethod::Write.number()) {
+                self.handshaker.auth.hint_arrivals.record_receiving(self.handshaker.runtime.monotonic_ns());
+            }
             bytes += CONNECTION_BYTES + connection.trim();
         });
         if let Some(charge) = &mut *self.charge.borrow_mut() {
@@ -147,10 +151,7 @@ impl Server {
         self.pending_handshakes.set(self.pending_handshakes.get() - 1);
         match result {
             Ok((stream, negotiated)) => {
-                let peer = &negotiated.peer;
-                let serving =
-                    Rc::clone(&self).serve(stream, peer.cluster, NodeId(peer.node), peer.incarnation);
-                self.handshaker.spawn(negotiated.traffic_class, serving);
+                self.handshaker.spawn(negotiated.traffic_class, Rc::clone(&self).serve(stream, negotiated));
             }
             // Peers can learn this node's ID before it does. They retry.
             Err(Error::Handshake(HandshakeError::Starting)) => {}
@@ -158,7 +159,9 @@ impl Server {
         }
     }
 
-    async fn serve(self: Rc<Self>, stream: BoxStream, cluster: u64, from: NodeId, incarnation: u64) {
+    async fn serve(self: Rc<Self>, stream: BoxStream, negotiated: HandshakeOutcome) {
+        let HandshakeInfo { cluster, node, incarnation, .. } = negotiated.peer;
+        let from = NodeId(node);
         let (clock, memory, server) = (self.handshaker.clock(), self.memory.clone(), Rc::clone(&self));
         let (close, closed) = flume::bounded(1);
         let serve = move |request: Request| match server.serves_cluster(cluster, request.method) {
@@ -170,6 +173,9 @@ impl Server {
             Ok(())
         };
         let (connection, io_task) = server::Server::new(stream, REQUEST_WINDOW, memory, clock, serve);
+        if negotiated.traffic_class == TrafficClass::Bulk {
+            connection.pace(Box::new(self.handshaker.send_window(from)));
+        }
         let connection = Rc::new(connection);
         self.connections.borrow_mut().push(Rc::downgrade(&connection));
         if let Err(error) = or(io_task, closed).await {
@@ -192,6 +198,10 @@ impl Server {
         let Some(method) = RpcMethod::from_number(request.method) else {
             return request.responder.sender().reject_unsupported();
         };
+        let is_hint = method == RpcMethod::Write && !request.has_deadline;
+        if is_hint {
+            self.handshaker.auth.hint_arrivals.record_received();
+        }
         let bytes = self.service.plain_len(method, &request.body) as u64;
         let Some(Request { body, responder, memory, .. }) = request.grow_to(bytes) else { return };
         if !self.handshaker.auth.serves(method) {
@@ -202,7 +212,10 @@ impl Server {
         if !is_inquiry && self.handshaker.is_superseded(incarnation) {
             return responder.end();
         }
-        let handler = self.service.serve(from, method, body, Box::new(StreamResponder(responder.sender())));
+        let hint =
+            is_hint.then(|| (self.handshaker.auth.hint_arrivals.clone(), self.handshaker.runtime.clone()));
+        let stream = StreamResponder { sender: responder.sender(), hint };
+        let handler = self.service.serve(from, method, body, Box::new(stream));
         self.handshaker.runtime.spawn(method.priority(), async move {
             let handler = async {
                 handler.await;
@@ -228,18 +241,28 @@ impl Server {
 }
 
 /// Adapts a response stream to the interface that a [`Service`] uses.
-struct StreamResponder(server::ChunkSender);
+struct StreamResponder {
+    sender: server::ChunkSender,
+    /// Present if the request carries hints.
+    hint: Option<(HintArrivals, Runtime)>,
+}
 
 impl Responder for StreamResponder {
     fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
         Box::pin(async move {
             let canceled_error =
                 || RpcError::Unknown("the caller is no longer waiting for the response".to_owned());
-            self.0.send(chunk).await.then_some(()).ok_or_else(canceled_error)
+            self.sender.send(chunk).await.then_some(()).ok_or_else(canceled_error)
         })
     }
 
     fn unsupported(&mut self) {
-        self.0.reject_unsupported();
+        self.sender.reject_unsupported();
+    }
+
+    fn record_stored(&mut self) {
+        if let Some((arrivals, runtime)) = &self.hint {
+            arrivals.record_stored(runtime.monotonic_ns());
+        }
     }
 }

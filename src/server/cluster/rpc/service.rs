@@ -35,4 +35,7 @@ pub trait Responder {
 
     /// Responds that this node does not support the method or cannot decode the request.
     fn unsupported(&mut self);
+
+    /// Reports that a batch of a `Write` has been stored.
+    fn record_stored(&mut self) {}
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod narrow_links;
 mod sockets;
 
 use std::cell::{Cell, RefCell};
