@@ -138,3 +138,91 @@ fn misleading_results_get_advice() {
     }
     assert_eq!(run(&source, "increase(v) FROM m WHERE v > 0 AND a = 'x'", true).messages, []);
 }
+
+#[test]
+fn join_in_a_subquery_lifts_the_restrictions_of_influxql() {
+    let refusal = "subqueries must be ordered in the same direction";
+    let join = "(SELECT sum(m.n) / sum(other.n) AS r FROM m, other ORDER BY time DESC)";
+    check(&[
+        (&format!("r FROM {join}"), "[[0,2"),
+        (&format!("max(r) FROM (SELECT * FROM {join} ORDER BY time DESC)"), "[[0,2"),
+        (&format!("r FROM (SELECT v FROM m ORDER BY time DESC), {join}"), "[[0,2"),
+    ]);
+    for (inner, expected) in [
+        ("sum(n) AS r FROM m, other", refusal),
+        ("sum(m.absent) AS r FROM m, other", refusal),
+        ("sum(m.n) AS r FROM unknown..m, other", refusal),
+        ("sum(m.n) AS r FROM m, other GROUP BY \"m.a\"", "a join needs unqualified tags"),
+    ] {
+        let result = query_json(&sample(), &format!("SELECT r FROM (SELECT {inner} ORDER BY time DESC)"));
+        assert!(result.contains(expected), "{inner}: {result}");
+    }
+    // The scheduler of continuous queries has no schema.
+    let Statement::Select(select) = parse_and_resolve(&format!("SELECT max(r) FROM {join}")) else {
+        panic!()
+    };
+    assert!(crate::compile::compile(&select, 0).is_ok());
+}
+
+#[test]
+fn numeric_fill_puts_no_number_in_other_columns_of_an_extended_statement() {
+    let source = source("m,h=a v=1,s=\"x\",b=true 0\nm v=2 10", "");
+    let (numbers, nulls) =
+        (r#"[[0,1,"x",true,"a"],[10,2,7,7,7"#, r#"[[0,1,"x",true,"a"],[10,2,null,null,null"#);
+    for (query, expected) in [
+        ("v, s, b, h FROM m fill(7)", numbers),
+        ("v, s, b, h FROM m WHERE v IS NOT NULL fill(7)", nulls),
+        ("v, s, b, h FROM m fill(7) SORDER BY max(v)", nulls),
+        ("v, s, b, h FROM (SELECT * FROM m fill(7)) WHERE v IS NOT NULL", nulls),
+        ("sum(v), last(s) FROM m WHERE h = '' fill(7)", "[[0,2,7"),
+        ("sum(v), last(s) FROM m WHERE h IS NULL fill(7)", "[[0,2,null"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
+    }
+}
+
+#[test]
+fn selected_points_of_several_series_are_merged_by_time_in_an_extended_statement() {
+    let inner = "x FROM (SELECT max(v) AS x FROM m GROUP BY b)";
+    check(&[
+        (inner, "[[30,9],[10,2"),
+        (&format!("{inner} WHERE x IS NOT NULL"), "[[10,2],[30,9"),
+        (&format!("{inner} WHERE x IS NOT NULL LIMIT 1"), "[[10,2"),
+        (&format!("{inner} WHERE x IS NOT NULL ORDER BY time DESC"), "[[30,9],[10,2"),
+        ("top FROM (SELECT top(v, 1) FROM m GROUP BY b) WHERE top IS NOT NULL", "[[10,2],[30,9"),
+    ]);
+}
+
+#[test]
+fn tag_that_an_extended_subquery_selects_compares_as_a_tag() {
+    let source = source("m,h=a v=1 0\nm,h=b v=2 10\nm v=4 20", "");
+    let windows = format!("max(v) AS v, h FROM m {RANGE} GROUP BY h, time(10s)");
+    for (inner, condition, expected) in [
+        ("v, h FROM m", "h = ''", "[[0,4"),
+        ("v, h FROM m", "h != 'a'", "[[0,6"),
+        ("v, h FROM m", "h !~ /b/", "[[0,5"),
+        ("v, h FROM m", "h IS NULL", "[[0,4"),
+        ("v, h AS host FROM m", "host = ''", "[[0,4"),
+        ("v, h FROM m GROUP BY h", "h = ''", "[[0,4"),
+        ("v, absent FROM m GROUP BY absent", "absent = ''", "[[0,7"),
+        ("top(v, h, 3) AS v FROM m", "h != 'a'", "[[0,6"),
+        (&windows, "h = 'a'", "[[0,301"),
+        (&windows, "h = ''", "[[0,304"),
+    ] {
+        let query = format!("SELECT sum(coalesce(v, 100)) FROM (SELECT {inner}) WHERE {condition}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+    assert_eq!(values(&source, "SELECT sum(v) FROM (SELECT v, h FROM m) WHERE h = ''"), EMPTY);
+}
+
+#[test]
+fn integral_shares_the_row_of_the_functions_that_it_is_combined_with() {
+    let from = "FROM m WHERE time >= 5s AND time < 31s";
+    check(&[
+        (&format!("integral(v), max(v) {from}"), "[[0,110,null],[5,null,9"),
+        (&format!("integral(v), max(v), increase(n) {from}"), "[[5,110,9,4"),
+        (&format!("integral(v), total(max(v)) {from}"), "[[5,110,9"),
+        (&format!("integral(v), max(v), shift(max(v), 10s) {from}"), "[[5,110,9,2"),
+        (&format!("total(integral(v) + max(v)) {from}"), "[[5,119"),
+    ]);
+}
