@@ -103,6 +103,8 @@ pub struct MemberConfig {
     pub hint_max_age: Option<Duration>,
     pub zone: String,
     pub shards_per_node: u32,
+    /// `[nodes] compression`.
+    pub compresses: bool,
     /// The host from which the node opens connections.
     pub source: IpAddr,
     pub is_meta: bool,
@@ -121,6 +123,7 @@ impl MemberConfig {
             hint_max_age: None,
             zone: String::new(),
             shards_per_node: 0,
+            compresses: false,
             source: address.ip(),
             is_meta: true,
             is_data: true,
@@ -326,7 +329,8 @@ impl Node {
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
             let StartedCore { core, meta } = result?;
             let width = member.map_or(0, |member| member.shards_per_node);
-            let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), width)));
+            let writer = Writer::new(WriteBackend::new(core.cores.clone(), width));
+            let writer = Rc::new(writer.with_compression(member.is_some_and(|member| member.compresses)));
             let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer));
             let _ = services.writer.set(Rc::clone(&writer));
             let _ = services.executor.set(executor.clone());

@@ -117,7 +117,7 @@ impl<B: Backend> Writer<B> {
     }
 
     /// With `compresses_all`, compresses every batch that shrinks, not only those for which it saves time.
-    pub(crate) fn with_compression(self, compresses_all: bool) -> Self {
+    pub fn with_compression(self, compresses_all: bool) -> Self {
         Self { compresses_all, ..self }
     }
 

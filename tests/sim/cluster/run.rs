@@ -74,6 +74,7 @@ impl Run {
         (0..nodes).for_each(|node| world.set_zone(node, node.checked_rem(scenario.zones)));
         // A group's width then depends on the node that creates it.
         (0..nodes).for_each(|node| world.set_shards_per_node(node, [0, 1, 0, 3][(seed as usize + node) % 4]));
+        world.compresses.set(seed % 7 < 2);
         Rc::new(Self {
             seed,
             world,

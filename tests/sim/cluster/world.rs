@@ -85,6 +85,8 @@ pub struct World {
     starts: Cell<u64>,
     /// If set, every node has the first this many nodes in its join list.
     pub(super) common_join_list: Cell<Option<usize>>,
+    /// Whether nodes start with `[nodes] compression`.
+    pub(super) compresses: Cell<bool>,
 }
 
 fn host(subnet: u8, node_index: usize) -> IpAddr {
@@ -132,6 +134,7 @@ impl World {
             blocked_links: RefCell::default(),
             starts: Cell::default(),
             common_join_list: Cell::default(),
+            compresses: Cell::default(),
         }
     }
 
@@ -150,6 +153,7 @@ impl World {
                 hint_max_age: self.shape.hint_max_age,
                 zone: slot.zone.map(|zone| zone.to_string()).unwrap_or_default(),
                 shards_per_node: slot.shards_per_node,
+                compresses: self.compresses.get(),
                 source: host(slot.source_subnet, node_index),
                 is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
                 is_data: slot.roles_of >= self.shape.meta_nodes,
