@@ -188,7 +188,8 @@ fn shards_move_and_are_scanned_remotely() {
             };
             site.wait_until("the shards have moved", 150, is_balanced).await;
             let result = site.node(1).query(0, "SELECT v FROM m").await.expect("query failed");
-            assert_eq!(result.series[0].rows() as u64, GROUPS * ROWS * HOSTS);
+            let rows: usize = result.series.iter().map(|series| series.rows()).sum();
+            assert_eq!(rows as u64, GROUPS * ROWS * HOSTS);
         })
         .await;
     });
