@@ -38,6 +38,8 @@ class ShapedLink:
         # When the last packet that is queued toward each side leaves.
         self._free_at = [0.0, 0.0]
         self._servers: list[asyncio.Server] = []
+        # The loop has only weak references to its tasks.
+        self._connections: set[asyncio.Task[object] | None] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
@@ -59,9 +61,11 @@ class ShapedLink:
         """Forwards connections from `listen` across the link to `server`, which is on `side`."""
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._connections.add(asyncio.current_task())
             with suppress(OSError, asyncio.CancelledError):
                 await self._serve(reader, writer, server, side)
             writer.close()
+            self._connections.discard(asyncio.current_task())
 
         started = asyncio.run_coroutine_threadsafe(asyncio.start_server(serve, *listen), self._loop)
         self._servers.append(started.result())
