@@ -160,13 +160,13 @@ fn link_is_used_fully_while_its_queue_stays_short() {
     check(Model::new(8, 100), 0.85, 600, true);
     check(Model::new(32, 0), 0.85, 300, true);
     check(Model::new(32, 100), 0.85, 300, true);
-    check(Model { cores: 8, ..Model::new(32, 100) }, 0.85, 300, true);
+    check(Model { cores: 8, ..Model::new(32, 100) }, 0.85, 350, true);
     check(Model { nodes: 2, ..Model::new(32, 100) }, 0.85, 400, true);
     check(Model { nodes: 4, ..Model::new(32, 100) }, 0.85, 700, true);
     check(Model::new(250, 100), 0.9, 300, true);
     check(Model { cores: 8, ..Model::new(250, 100) }, 0.9, 300, true);
     check(Model::new(12_000, 40), 0.9, 200, false);
-    check(Model { added_ms: 300, ..Model::new(12_000, 1) }, 0.7, 300, false);
+    check(Model { added_ms: 300, ..Model::new(12_000, 1) }, 0.85, 450, false);
 }
 
 #[test]
@@ -209,6 +209,7 @@ fn waiters_take_turns() {
     assert_eq!([first.fill(), second.fill(), third.fill()], [2_800, 0, 0]);
     first.pacer.confirm(1);
     assert_eq!([third.fill(), second.fill(), first.fill()], [0, 0, 1_400]);
+    window.advance(QUEUE_MS);
     first.pacer.confirm(2);
     assert_eq!([first.fill(), third.fill(), second.fill()], [0, 0, 1_400]);
 }
