@@ -8,15 +8,16 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use bytes::Bytes;
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use futures_lite::future::poll_once;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{Connection, SendRequest, handshake};
 
 use super::io::HyperIo;
 use crate::socket::BoxStream;
 
-/// Maximum size of a response body. A longer one is discarded.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// How much of a response body is read.
+pub const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// A client connection.
 pub struct Client {
@@ -30,19 +31,26 @@ impl Client {
         Ok(Self { sender, connection: Box::pin(connection) })
     }
 
-    /// Sends a request and reads the response. A body that is too long is returned as empty. The connection
+    /// Returns whether the last exchange is complete, and the server is not known to have closed the
+    /// connection since. Does not wait.
+    pub async fn is_reusable(&mut self) -> bool {
+        poll_once(self.connection.as_mut()).await.is_none() && self.sender.is_ready()
+    }
+
+    /// Sends a request and reads the response. A long body is cut to [`RESPONSE_BYTES_MAX`]. The connection
     /// is unusable after that, after an error, or if the future is dropped early.
-    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
+    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
         let Self { sender, connection } = self;
         let exchange = async {
-            let response = sender.send_request(request).await.map_err(io::Error::other)?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            match body {
-                Ok(body) => Ok((status, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => Ok((status, Bytes::new())),
-                Err(error) => Err(io::Error::other(error)),
+            let (head, mut body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
+            let mut bytes = Vec::new();
+            while bytes.len() < RESPONSE_BYTES_MAX
+                && let Some(frame) = body.frame().await
+            {
+                let data = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+                bytes.extend_from_slice(&data[..data.len().min(RESPONSE_BYTES_MAX - bytes.len())]);
             }
+            Ok(Response::from_parts(head, bytes.into()))
         };
         let mut exchange = pin!(exchange);
         let mut is_open = true;

@@ -60,6 +60,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
     fn limit_unsent_bytes(&self) {}
 
+    /// Makes the kernel discard unsent output when the stream is dropped or the process dies, instead of
+    /// delivering it later. Call it before wrapping the stream in TLS.
+    fn reset_on_close(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the size of the output that the kernel holds for the peer, if known. Makes a system call.
     fn queued_bytes(&self) -> Option<usize> {
         None
@@ -121,6 +127,10 @@ impl Stream for BoxStream {
 
     fn limit_unsent_bytes(&self) {
         (**self).limit_unsent_bytes();
+    }
+
+    fn reset_on_close(&self) -> io::Result<()> {
+        (**self).reset_on_close()
     }
 
     fn queued_bytes(&self) -> Option<usize> {

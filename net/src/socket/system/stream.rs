@@ -6,6 +6,7 @@ use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use socket2::Socket;
@@ -34,6 +35,10 @@ impl Stream for SocketStream {
     fn limit_unsent_bytes(&self) {
         // A failure only increases the latency of urgent messages.
         let _ = self.registered.socket().set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    }
+
+    fn reset_on_close(&self) -> io::Result<()> {
+        self.registered.socket().set_linger(Some(Duration::ZERO))
     }
 
     fn queued_bytes(&self) -> Option<usize> {

@@ -191,9 +191,11 @@ impl Destination {
         let request = request.body(Full::new(lines.bytes.clone()));
         let request =
             request.map_err(|error| Failure::Refused { points: lines.points, error: error.to_string() })?;
-        let (status, text) =
-            client.send(request).await.map_err(|error| Failure::Unavailable(error.to_string()))?;
-        if status.is_success() { Ok(()) } else { Err(Failure::of_response(status, &text, lines.points)) }
+        let response = client.send(request).await.map_err(|error| Failure::Unavailable(error.to_string()))?;
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(Failure::of_response(status, response.body(), lines.points)),
+        }
     }
 }
 
