@@ -11,6 +11,7 @@ pub enum ServiceProblem {
     SubscriptionDropping,
     ContinuousQueryFailing,
     SeriesLimit,
+    SubscriptionStalled,
 }
 
 /// Keeps a problem listed until it is dropped.

@@ -80,6 +80,8 @@ kinds! {
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
     SubscriptionDropping = "subscription_dropping", Warning, "a subscription is dropping points",
         "find it with SHOW STATS FOR 'subscriber' and the log of that node, and resend the points";
+    SubscriptionStalled = "subscription_stalled", Warning, "a durable subscription cannot deliver its points",
+        "SHOW SUBSCRIPTION BACKLOG has the destination and its error; delivery resumes once that is fixed";
     ContinuousQueryFailing = "continuous_query_failing", Warning, "a continuous query is failing",
         "SHOW DIAGNOSTICS FOR 'continuous_queries' has the query and its error";
     SeriesLimit = "series_limit", Warning, "a series limit needs attention",
@@ -93,6 +95,7 @@ impl From<ServiceProblem> for Kind {
     fn from(problem: ServiceProblem) -> Self {
         match problem {
             ServiceProblem::SubscriptionDropping => Self::SubscriptionDropping,
+            ServiceProblem::SubscriptionStalled => Self::SubscriptionStalled,
             ServiceProblem::ContinuousQueryFailing => Self::ContinuousQueryFailing,
             ServiceProblem::SeriesLimit => Self::SeriesLimit,
         }
@@ -112,6 +115,7 @@ impl Kind {
             Self::DataLoss,
             Self::Corruption,
             Self::SubscriptionDropping,
+            Self::SubscriptionStalled,
             Self::ContinuousQueryFailing,
             Self::SeriesLimit,
         ];
