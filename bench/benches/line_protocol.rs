@@ -153,6 +153,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
         .into_iter()
         .collect(),
         subscriptions: Vec::new(),
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     })
 }

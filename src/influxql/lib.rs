@@ -35,8 +35,9 @@ pub use parameter::{Parameter, Parameters};
 pub use parser::{check_size, parse_expr, parse_query, parse_query_within, parse_statement};
 pub use points::PointQuery;
 pub use redact::{
-    REDACTED, TOKEN_DIGITS, TOKEN_PREFIX, find_token_secrets, has_secret_clause, is_secret_parameter,
-    is_token_secret, redact_passwords, redact_query, redact_tokens, redact_url,
+    REDACTED, TOKEN_DIGITS, TOKEN_PREFIX, find_token_secrets, has_secret_clause,
+    is_public_destination_parameter, is_secret_parameter, is_token_secret, redact_destination,
+    redact_passwords, redact_query, redact_tokens, redact_url,
 };
 pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
 

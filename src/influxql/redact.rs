@@ -95,6 +95,20 @@ pub fn redact_url(url: &str) -> String {
     redact_ranges(url, url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect())
 }
 
+/// Like [`redact_url`], for a subscription's destination. Another server may take a secret in any parameter,
+/// and the port is optional, so everything that is not known to be harmless is redacted.
+pub fn redact_destination(url: &str) -> String {
+    redact_ranges(
+        url,
+        destination_url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect(),
+    )
+}
+
+/// Returns whether a parameter of a subscription's destination is known to hold no secret.
+pub fn is_public_destination_parameter(name: &str) -> bool {
+    matches!(name, "db" | "rp" | "bucket" | "org" | "u" | "consistency")
+}
+
 /// Returns whether a URL parameter holds a secret. The server reads only `p`, but clients guess other names.
 pub fn is_secret_parameter(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -161,10 +175,38 @@ fn redact_ranges(text: &str, mut secrets: Vec<Range<usize>>) -> String {
     out + &text[copied_end..]
 }
 
+/// Returns the offset after the scheme of the URL at `text[url]`, if it has one.
+fn authority_start(text: &str, url: &Range<usize>) -> usize {
+    let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
+    url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len())
+}
+
+/// Finds the secrets of the destination at `text[url]`.
+fn destination_url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
+    let start = authority_start(text, &url);
+    let rest = &text[start..url.end];
+    let mut secrets = Vec::new();
+    if let Some(end) = rest.rfind('@') {
+        let user = rest[..end].split_once(':').filter(|(user, _)| !user.contains(['/', '?', '#']));
+        secrets.push(start + user.map_or(0, |(user, _)| user.len() + 1)..start + end);
+    }
+    if let Some((before, query)) = rest.split_once('?') {
+        let mut at = start + before.len() + 1;
+        for parameter in query.split('&') {
+            match parameter.split_once('=') {
+                Some((name, _)) if is_public_destination_parameter(name) => {}
+                Some((name, _)) => secrets.push(at + name.len() + 1..at + parameter.len()),
+                None => secrets.push(at..at + parameter.len()),
+            }
+            at += parameter.len() + 1;
+        }
+    }
+    secrets
+}
+
 /// Finds the secrets of the URL at `text[url]`.
 fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
-    let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
-    let start = url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len());
+    let start = authority_start(text, &url);
     let rest = &text[start..url.end];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());

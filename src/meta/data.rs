@@ -10,6 +10,7 @@ use tidemark_engine::data::{
 use tidemark_model::TimeRange;
 
 use crate::catch_up::CatchUp;
+use crate::durable_subscription::DurableSubscription;
 use crate::feature::Feature;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
@@ -132,6 +133,7 @@ pub struct RetentionPolicyInfo {
     /// Deleted groups remain until they are pruned.
     pub shard_groups: ShardGroups,
     pub subscriptions: Vec<SubscriptionInfo>,
+    pub durable_subscriptions: Vec<DurableSubscription>,
     pub write_limits: WriteLimits,
 }
 

@@ -56,6 +56,8 @@ pub enum Feature {
     LongRegexLists,
     /// Continuous queries with `time_weighted_sum`, or with the tolerance or condition of a counter.
     MeterFunctions,
+    /// `CREATE SUBSCRIPTION … DURABLE`, and the RPCs that report its backlogs.
+    DurableSubscriptions,
     /// TSM files of format 3.
     ExtendedFiles,
     /// The RPC that carries many scans or schema queries.
@@ -101,6 +103,7 @@ impl Feature {
             | Self::ListingPages
             | Self::LongRegexLists
             | Self::MeterFunctions
+            | Self::DurableSubscriptions
             | Self::ExtendedFiles
             | Self::ReadBatches
             | Self::ShortageReports

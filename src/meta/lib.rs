@@ -20,6 +20,7 @@ mod command;
 mod container_id;
 pub mod data;
 pub mod directory_kind;
+mod durable_subscription;
 mod error;
 mod feature;
 mod former_names;
@@ -41,6 +42,7 @@ mod users;
 mod view;
 pub mod width;
 mod write_limits;
+mod write_url;
 
 pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
@@ -58,6 +60,7 @@ pub use data::{
     OwnerState, PendingDelete, Removal, RepositoryPlace, RetentionPolicyInfo, Rewind, ShardGroupInfo,
     ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode,
 };
+pub use durable_subscription::{DurableSubscription, SubscriptionId};
 pub use error::MetaError;
 pub use feature::{FEATURE_LEVEL, Feature};
 pub use former_names::name_hash;
@@ -72,3 +75,4 @@ pub use topology::Topology;
 pub use users::{Grant, Privilege, TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenHash, TokenInfo, UserInfo, Users};
 pub use view::View;
 pub use write_limits::{WriteLimits, WriteLimitsChange};
+pub use write_url::WriteUrl;

@@ -566,6 +566,7 @@ fn new_policy(meta: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicy
         replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX)),
         shard_groups: Default::default(),
         subscriptions: Vec::new(),
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     }
 }

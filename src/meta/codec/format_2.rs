@@ -73,6 +73,7 @@ fn take_policy(bytes: &mut &[u8]) -> Result<Arc<RetentionPolicyInfo>, Malformed>
         replica_n: BinaryCodec::take(bytes)?,
         shard_groups: take_list(bytes, take_group)?.into_iter().collect(),
         subscriptions: BinaryCodec::take(bytes)?,
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     }))
 }

@@ -46,6 +46,7 @@ fn full_database() -> DatabaseInfo {
         replica_n: 3,
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: vec![SubscriptionInfo { name: "s".into(), mode: SubscriptionMode::Any, destinations }],
+        durable_subscriptions: Vec::new(),
         write_limits: WriteLimits { future: 29, past: 30 },
     };
     let query = ContinuousQueryInfo { name: "cq".into(), query: "SELECT".into(), created_at: Some(31) };

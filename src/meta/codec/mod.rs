@@ -183,6 +183,7 @@ format_3_struct!(RetentionPolicyInfo {
     replica_n,
     shard_groups,
     subscriptions;
+    durable_subscriptions,
     write_limits
 });
 format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards; last_delete });

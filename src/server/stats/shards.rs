@@ -207,6 +207,7 @@ mod tests {
             replica_n: 1,
             shard_groups: groups.iter().map(group).collect(),
             subscriptions: Vec::new(),
+            durable_subscriptions: Vec::new(),
             write_limits: Default::default(),
         })
     }

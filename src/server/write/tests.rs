@@ -52,6 +52,7 @@ fn database_info(id: u64, duration: i64) -> Arc<DatabaseInfo> {
             replica_n: 1,
             shard_groups: Default::default(),
             subscriptions: Vec::new(),
+            durable_subscriptions: Vec::new(),
             write_limits: Default::default(),
         })
     };

@@ -22,6 +22,7 @@ pub(crate) fn meta(text: &str) -> ClusterMeta {
             replica_n: 1,
             shard_groups: Default::default(),
             subscriptions: Vec::new(),
+            durable_subscriptions: Vec::new(),
             write_limits: Default::default(),
         });
         DatabaseInfo {

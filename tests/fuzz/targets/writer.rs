@@ -58,6 +58,7 @@ fn metadata() -> ClusterMeta {
         replica_n: 1,
         shard_groups: Default::default(),
         subscriptions: Vec::new(),
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     };
     for id in 0..500 {

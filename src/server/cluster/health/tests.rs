@@ -42,6 +42,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         replica_n,
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     };
     let database = DatabaseInfo {

@@ -324,6 +324,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         replica_n: owners.len() as u32,
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
+        durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
     };
     let database = DatabaseInfo {
