@@ -1,7 +1,6 @@
 //! Migrates a real InfluxDB as `docs/migration.md` describes. `scripts/test-long migration` runs these tests.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,46 +12,12 @@ use serde_json::Value;
 use super::verify::{AWKWARD, AWKWARD_VALUES, verify, write_bytes};
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
+use crate::support::influxdb::InfluxDb;
 use crate::support::points::{QUIET, execute};
-use crate::support::repository::{Process, Run, path_str};
-use crate::support::{Client, Node, free_port, wait_until};
+use crate::support::repository::{Run, path_str};
+use crate::support::{Client, Node, wait_until};
 
 const SECOND: i64 = 1_000_000_000;
-
-struct InfluxDb {
-    process: Option<Process>,
-    dir: tempfile::TempDir,
-    client: Client,
-    backup_address: String,
-}
-
-impl InfluxDb {
-    /// `configuration` holds extra `[http]` keys, optionally followed by other sections.
-    fn start(configuration: &str) -> Self {
-        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        let [address, backup_address] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-        let root = path_str(dir.path());
-        let text = format!(
-            "reporting-disabled = true\nbind-address = '{backup_address}'\n[meta]\ndir = '{root}/meta'\n\
-             [data]\ndir = '{root}/data'\nwal-dir = '{root}/wal'\n[ifql]\nenabled = false\n\
-             [http]\nbind-address = '{address}'\nlog-enabled = false\n{configuration}"
-        );
-        fs::write(dir.path().join("config"), text).expect("failed to write the file");
-        let mut server = Self { process: None, dir, client: Client { address }, backup_address };
-        server.restart();
-        server
-    }
-
-    /// Kills the server if it is running, and starts it.
-    fn restart(&mut self) {
-        self.process = None;
-        let log = File::create(self.dir.path().join("log")).expect("failed to create the log");
-        let mut command = Command::new("influxd");
-        command.arg("-config").arg(self.dir.path().join("config")).stderr(log);
-        self.process = Some(Process(command.spawn().expect("failed to start influxd")));
-        wait_until("influxd responds", || self.client.try_request("GET", "/ping", &[], b"").is_some());
-    }
-}
 
 /// A client that writes and overwrites, and repeats each write until it is acknowledged.
 struct Writer {
