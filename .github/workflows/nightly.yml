@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         part: [
-          applications, arm64, backup, container, deny, epoll, faults, full, fuzz, kill, large, laws,
+          applications, arm64, backup, container, deny, edge, epoll, faults, full, fuzz, kill, large, laws,
           lifecycle, migration, miri, model, moves, overload, ownership, partitions, power, properties, raft,
           released, restarts, restores, s3, sequences, sim, soak, sql, starts, sysfs, unstable, upgrade, year,
         ]

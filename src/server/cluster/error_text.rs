@@ -3,6 +3,7 @@
 //!
 //! Released nodes and InfluxDB send these words, so rewording a message does not make its old form obsolete.
 
+use tidemark_line_protocol::find_complete_line_end;
 use tidemark_net::mux::handshake::HandshakeError;
 
 use super::health::kind::Kind;
@@ -69,4 +70,35 @@ pub(crate) fn without_name<'a>(name: &str, error: &'a str) -> &'a str {
 pub(crate) fn dropped_count(body: &[u8]) -> Option<u64> {
     let (_, end) = std::str::from_utf8(body).ok()?.rsplit_once(" dropped=")?;
     end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
+}
+
+/// Returns a lower bound of the rejected lines, at least 1, if the `message` of a response with this `body`
+/// says that the other lines were stored.
+pub(crate) fn partial_write_count(message: &str, body: &str) -> Option<u64> {
+    let reason = without_v2_prefix(message).strip_prefix("partial write")?;
+    // InfluxDB 3 lists the lines beside the message.
+    let listed = body.matches(r#""error_message":"#).count() as u64;
+    let quoted = unparsable_line_count(reason.trim_start_matches([':', ' ']));
+    Some(quoted.saturating_add(dropped_count(reason.as_bytes()).unwrap_or(0)).max(listed).max(1))
+}
+
+/// Returns a lower bound of the lines that the `message` of a refused write calls invalid.
+pub(crate) fn invalid_line_count(message: &str) -> u64 {
+    let message = without_v2_prefix(message);
+    let is_line_error = ["field type conflict", "parsing failed"].iter().any(|it| message.starts_with(it));
+    unparsable_line_count(message).max(is_line_error.into())
+}
+
+fn without_v2_prefix(message: &str) -> &str {
+    message.strip_prefix("failure writing points to database: ").unwrap_or(message)
+}
+
+/// Counts the parse errors with which `message` starts. Each quotes its line, whose strings may hold newlines.
+fn unparsable_line_count(message: &str) -> u64 {
+    let (mut rest, mut count) = (message.as_bytes(), 0);
+    while let Some(quoted) = rest.strip_prefix(b"unable to parse ") {
+        count += 1;
+        rest = find_complete_line_end(quoted).map_or(&[], |end| &quoted[end + 1..]);
+    }
+    count
 }

@@ -15,7 +15,7 @@ use super::{Head, Http, reply};
 use crate::auth::caller::Caller;
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
-use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
+use crate::write::forward_path::{DURABLE, FORWARDED_BY, ForwardPath};
 use crate::write::rejects::classify::check_bytes;
 use crate::write::{self, Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
 
@@ -132,12 +132,9 @@ impl Http {
 
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, caller).await?;
-        let path = match head.parts.headers.get(FORWARDED_BY) {
-            Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
-            None => ForwardPath::default(),
-        };
+        let path = forward_path(head)?;
         if path.contains(self.cores.view().current().cluster_id) {
-            return self.discard_looped_write(head, &target, body).await;
+            return self.discard_looped_write(head, &target, &path, body).await;
         }
         let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= STREAMING_BYTES_MIN);
         if is_long
@@ -195,15 +192,23 @@ impl Http {
     }
 
     /// Discards a write that this cluster has already stored and forwarded. The response is a success,
-    /// because two clusters may subscribe to each other on purpose.
-    async fn discard_looped_write(
+    /// because two clusters may subscribe to each other on purpose, unless a durable subscription of this
+    /// cluster has sent the write.
+    pub(super) async fn discard_looped_write(
         &self,
         head: &Head,
         target: &WriteTarget<'_>,
+        path: &ForwardPath,
         body: RequestBody,
     ) -> HttpResult {
         // Read the body, so that the connection can be reused.
         self.read_body(head, body).await?;
+        let is_own = path.sender() == Some(self.cores.view().current().cluster_id);
+        if is_own && head.parts.headers.contains_key(DURABLE) {
+            let text = "the destination has the subscription's own cluster ID; use another cluster, whose \
+                        metadata is not a copy of this one's";
+            return Err(ApiError::new(508, text));
+        }
         if self.log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {
             tracing::warn!(
                 database = target.database,
@@ -369,6 +374,14 @@ impl Http {
             "\"{}\" user is not authorized to write to database \"{database}\"",
             user.name
         )))
+    }
+}
+
+/// Returns the clusters whose subscriptions have forwarded the write.
+pub(super) fn forward_path(head: &Head) -> Result<ForwardPath, ApiError> {
+    match head.parts.headers.get(FORWARDED_BY) {
+        Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request),
+        None => Ok(ForwardPath::default()),
     }
 }
 

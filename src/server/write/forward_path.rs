@@ -2,6 +2,9 @@
 //!
 //! A subscription sends the path in the header [`FORWARDED_BY`], with the id of its own cluster appended. A
 //! cluster that finds its id in the path has already stored the write, and discards it. This ends every loop.
+//!
+//! A durable subscription also sends [`DURABLE`]. If it reaches its own cluster directly, or a copy that has
+//! the same id, it gets an error instead, because it would take the discarded points for delivered.
 
 use std::fmt;
 
@@ -9,6 +12,9 @@ use tidemark_runtime::PlainError;
 
 /// The header's value is a comma-separated list of hexadecimal cluster ids, oldest first.
 pub(crate) const FORWARDED_BY: &str = "x-tidemark-forwarded-by";
+
+/// Only the presence of this header counts.
+pub(crate) const DURABLE: &str = "x-tidemark-durable";
 
 /// Limits the size of the header. Real chains have two or three clusters.
 const CLUSTERS_MAX: usize = 16;
@@ -34,6 +40,16 @@ impl ForwardPath {
 
     pub(crate) fn contains(&self, cluster_id: u64) -> bool {
         self.0.contains(&cluster_id)
+    }
+
+    /// Returns the cluster that has sent the write.
+    pub(crate) fn sender(&self) -> Option<u64> {
+        self.0.last().copied()
+    }
+
+    /// Returns whether no cluster would accept the path with another id appended.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.len() >= CLUSTERS_MAX
     }
 
     /// Returns the path with `cluster_id` appended.

@@ -2,6 +2,9 @@
 
 mod alerts;
 mod continuous_query;
+mod durable_delivery;
+mod durable_links;
+mod edge_site;
 mod failing_queries;
 mod redelivery;
 mod series_limit;

@@ -2,6 +2,8 @@
 
 pub mod client;
 pub mod clock;
+pub mod edge;
+pub mod influxdb;
 pub mod link;
 pub mod load;
 pub mod network;

@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use flate2::read::GzDecoder;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -30,7 +31,7 @@ fn tls_config() -> Arc<rustls::ServerConfig> {
     )
 }
 
-/// A received HTTP request.
+/// A received HTTP request. Its body has been decompressed.
 #[derive(Debug, Clone)]
 pub struct ReceivedRequest {
     pub head: String,
@@ -118,7 +119,12 @@ fn serve(
         if bytes.len() < request_len {
             continue;
         }
-        let body = String::from_utf8_lossy(&bytes[end + 4..request_len]).into_owned();
+        let mut body = bytes[end + 4..request_len].to_vec();
+        if head.to_lowercase().contains("content-encoding: gzip") {
+            let compressed = std::mem::take(&mut body);
+            GzDecoder::new(&compressed[..]).read_to_end(&mut body).expect("invalid gzip body");
+        }
+        let body = String::from_utf8_lossy(&body).into_owned();
         let status = status(&body);
         received.lock().expect("lock poisoned").push(ReceivedRequest { head, body });
         bytes.drain(..request_len);

@@ -66,6 +66,7 @@ PARTS = [
     long("overload", Lane.TIMED),
     long("applications", Lane.TIMED),
     long("migration", Lane.TIMED, "2"),
+    long("edge", Lane.TIMED),
     long("starts", Lane.TIMED),
     long("soak", Lane.TIMED, "--minutes 3"),
     packaged("container", Lane.TIMED, "scripts/test-long container"),

@@ -12,13 +12,13 @@ use tidemark_net::http1::{RequestBody, content_length};
 
 use super::rejects::{reserve_for_checks, senders};
 use super::reply::HttpResult;
-use super::write::WriteTarget;
+use super::write::{WriteTarget, forward_path};
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
-use crate::write::WriteRequest;
 use crate::write::rejects::classify::{RejectedLine, check_bytes, find_invalid_lines, find_rejected_lines};
 use crate::write::rejects::is_rejection;
+use crate::write::{Body, WriteRequest};
 
 /// Clients match on these two messages. The second means that nothing was stored.
 const PARTIAL_WRITE: &str = "partial write of line protocol occurred";
@@ -45,6 +45,10 @@ impl Http {
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, caller).await?;
+        let path = forward_path(head)?;
+        if path.contains(self.cores.view().current().cluster_id) {
+            return self.discard_looped_write(head, &target, &path, body).await;
+        }
         let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
         let body = body.with_headroom(if accepts_partial { 0 } else { check_bytes(length) });
         let (body, mut memory) = self.read_lines(head, database, body).await?.into_parts();
@@ -58,7 +62,7 @@ impl Http {
             return Ok(reply::json(400, &json!({"error": REJECTED_WRITE, "data": data})));
         }
         memory.set(body.capacity() as u64);
-        let written = self.writer.write_lines(&request, &body).await;
+        let written = self.writer.write(&request, Body::Lines(&body), path, &mut false).await;
         counters.record_write_duration(runtime.monotonic_ns() - started_ns);
         self.record_rejects(head, &request, Some(&*body), &written);
         let has_rejects = is_rejection(&written);

@@ -18,7 +18,7 @@ use tidemark_net::http1::ESCAPED_IN_PARAMETERS;
 use tidemark_net::http1::client::Client;
 use tidemark_net::socket::system::{UdpSocket, bind_udp};
 use tidemark_net::socket::tls::Tls;
-use tidemark_net::socket::{Connector, Stream};
+use tidemark_net::socket::{BoxStream, Connector};
 use tidemark_runtime::{PlainError, Runtime};
 
 use crate::cluster::error_text::dropped_count;
@@ -116,7 +116,7 @@ impl Destination {
         connector: &dyn Connector,
         tls: &Option<Arc<rustls::ClientConfig>>,
     ) -> io::Result<Connection> {
-        let address = self.resolve(runtime).await?;
+        let address = resolve(runtime, &self.host, self.port).await?[0];
         if self.scheme == Scheme::Udp {
             let bind_address = match address {
                 SocketAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
@@ -126,25 +126,9 @@ impl Destination {
         }
         let mut stream = connector.connect(address).await?;
         if self.scheme == Scheme::Https {
-            let config = tls.clone().ok_or_else(|| io::Error::other("TLS is not configured"))?;
-            stream = Box::new(Tls::connect(stream, config, &self.host).await?) as Box<dyn Stream>;
+            stream = start_tls(stream, tls, &self.host).await?;
         }
         Ok(Connection::Http(Client::new(stream).await?))
-    }
-
-    async fn resolve(&self, runtime: &Runtime) -> io::Result<SocketAddr> {
-        let name = (self.host.clone(), self.port);
-        let resolved = runtime.offload(move || name.to_socket_addrs().map(Iterator::collect::<Vec<_>>)).await;
-        let addresses =
-            resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
-        let allowed = addresses.iter().find(|address| is_allowed(address.ip()));
-        allowed.copied().ok_or_else(|| match addresses.first() {
-            Some(address) => io::Error::other(format!(
-                "address {} is not allowed as a subscription destination",
-                address.ip()
-            )),
-            None => io::Error::other(format!("{} has no address", self.host)),
-        })
     }
 
     /// Sends lines with nanosecond timestamps. After a failure, the connection must be discarded.
@@ -197,6 +181,29 @@ impl Destination {
             status => Err(Failure::of_response(status, response.body(), lines.points)),
         }
     }
+}
+
+/// Returns the addresses of `host` that are allowed as destinations, at least one.
+pub(super) async fn resolve(runtime: &Runtime, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let name = (host.to_owned(), port);
+    let resolved = runtime.offload(move || name.to_socket_addrs().map(Iterator::collect::<Vec<_>>)).await;
+    let mut addresses = resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
+    let first = addresses.first().ok_or_else(|| io::Error::other(format!("{host} has no address")))?.ip();
+    addresses.retain(|address| is_allowed(address.ip()));
+    if addresses.is_empty() {
+        return Err(io::Error::other(format!("address {first} is not allowed as a subscription destination")));
+    }
+    Ok(addresses)
+}
+
+/// Performs the TLS handshake with `host`. The caller must apply a timeout.
+pub(super) async fn start_tls(
+    stream: BoxStream,
+    tls: &Option<Arc<rustls::ClientConfig>>,
+    host: &str,
+) -> io::Result<BoxStream> {
+    let config = tls.clone().ok_or_else(|| io::Error::other("TLS is not configured"))?;
+    Ok(Box::new(Tls::connect(stream, config, host).await?))
 }
 
 /// Returns false if no line has an unsigned integer, which `/write` accepts only on request.

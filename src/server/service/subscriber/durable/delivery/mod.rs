@@ -1,0 +1,234 @@
+//! Decides which lines of a durable queue to send next, and when. It does no I/O.
+//!
+//! Lines are numbered from the start of the queue. One request is in flight at a time.
+//!
+//! - A line is passed only if the destination has accepted it or called it invalid, and only in order.
+//! - A refusal that names no line error may be meant for every request, as with a wrong URL. It counts
+//!   against a line only if the destination then accepts a later line, the *witness*, and refuses the first
+//!   again. A witness is sent again in its turn, so it does not affect the final values.
+//! - The destination may still be storing a request that has failed. The first success after it ends no
+//!   later than that request, and is followed by a pause, so that the late copy lands before any overwrite.
+
+use std::ops::Range;
+use std::time::Duration;
+
+/// The text of the first request. It takes a second or two at 256 kbit/s.
+const SIZE_INITIAL: u64 = 256 << 10;
+
+/// Failures that say nothing about the request halve its size down to this.
+const SIZE_AFTER_FAILURES: u64 = 4 << 10;
+
+/// A request grows if it took less. Twice this is below InfluxDB's default `write-timeout` of 10 s, and the
+/// round trip is a small part of it.
+const GROWTH_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// The number of requests that keep the size after a 413, so that few of them probe the limit.
+const REQUESTS_AT_BODY_LIMIT: u32 = 32;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+/// An attempt to connect costs the destination almost nothing, unlike a request.
+const CONNECTION_BACKOFF_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(10);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// The pause for a late copy is as long as its request took, within these limits. The minimum applies only
+/// without a response, because a connection can break just as the destination begins to store.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// How a request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The destination has all the lines that it will ever take. It has called `rejected` of them invalid.
+    Delivered { rejected: u64 },
+    /// The destination has refused the whole request, and has named the errors of `invalid` lines.
+    Refused { invalid: u64 },
+    TooLarge,
+    /// Any other response. `retry_after` may be zero.
+    Failed { retry_after: Duration },
+    /// The request got no response.
+    Lost,
+    /// Nothing was sent.
+    Unsent,
+}
+
+/// What to send.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Request {
+    /// The next lines, and an estimate of their text in bytes.
+    Lines { lines: Range<u64>, bytes: u64 },
+    /// One line that follows the next. Each `turn` should choose another, in case that one is invalid too.
+    Witness { turn: u64 },
+}
+
+/// What follows a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Lines have been passed, of which `rejected` are invalid. Continue after `pause`, which may be zero.
+    Passed { rejected: u64, pause: Duration },
+    /// Send the next request at once, to narrow down a refusal.
+    Narrow,
+    Retry { after: Duration },
+}
+
+/// The evidence against the next line, which the destination has refused without naming an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Suspicion {
+    None,
+    NeedsWitness,
+    Witnessed,
+}
+
+/// A request that the destination may still store.
+#[derive(Debug, Clone, Copy)]
+struct LateCopy {
+    end: u64,
+    pause: Duration,
+}
+
+/// The progress of one destination.
+pub(super) struct Delivery {
+    /// The first line that has not been passed.
+    next: u64,
+    /// The bytes of text that a request should have. It has at least one line.
+    size: u64,
+    size_max: u64,
+    growth_time_max: Duration,
+    requests_without_growth: u32,
+    /// Refused lines, whose first invalid one is being found by bisection. It contains `next`.
+    search: Option<Range<u64>>,
+    suspicion: Suspicion,
+    witnesses: u64,
+    late_copy: Option<LateCopy>,
+    backoff: Duration,
+}
+
+impl Delivery {
+    /// Starts at the first line of `backlog`, which an earlier sender may have been sending. A request fails
+    /// after `timeout` without progress.
+    pub(super) fn new(backlog: Range<u64>, size_max: u64, timeout: Duration) -> Self {
+        Self {
+            next: backlog.start,
+            size: SIZE_INITIAL.min(size_max),
+            size_max,
+            // A proxy that buffers a request hides its progress.
+            growth_time_max: GROWTH_TIME_MAX.min(timeout / 4),
+            requests_without_growth: 0,
+            search: None,
+            suspicion: Suspicion::None,
+            witnesses: 0,
+            late_copy: (!backlog.is_empty()).then_some(LateCopy { end: backlog.start + 1, pause: PAUSE_MIN }),
+            backoff: BACKOFF_MIN,
+        }
+    }
+
+    pub(super) fn next_line(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns how many bytes of text to read from the queue at once.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.size.max(SIZE_INITIAL).min(self.size_max)
+    }
+
+    /// Passes the lines before `line` without sending them.
+    pub(super) fn skip_to(&mut self, line: u64) {
+        if line > self.next {
+            (self.next, self.search, self.suspicion) = (line, None, Suspicion::None);
+        }
+    }
+
+    /// Returns the next request. The lines before `end` are available, and have `line_bytes` on average.
+    pub(super) fn plan(&self, end: u64, line_bytes: u64) -> Request {
+        if self.suspicion == Suspicion::NeedsWitness {
+            return Request::Witness { turn: self.witnesses };
+        }
+        let limits = [
+            self.search.as_ref().map(|search| (search.end - self.next) / 2),
+            self.late_copy.map(|copy| copy.end.saturating_sub(self.next)),
+        ];
+        let count = limits.into_iter().flatten().fold(self.size / line_bytes.max(1), u64::min);
+        let count = count.clamp(1, end - self.next);
+        Request::Lines { lines: self.next..self.next + count, bytes: count * line_bytes }
+    }
+
+    /// Records the outcome of the request that [`plan`](Self::plan) has returned, which took `elapsed`.
+    pub(super) fn record(&mut self, request: &Request, outcome: Outcome, elapsed: Duration) -> Step {
+        let is_witnessed = std::mem::replace(&mut self.suspicion, Suspicion::None) == Suspicion::Witnessed;
+        let Request::Lines { lines, bytes } = request.clone() else {
+            self.witnesses += 1;
+            if outcome != (Outcome::Delivered { rejected: 0 }) {
+                return self.fail(self.next + 1, outcome, elapsed);
+            }
+            self.suspicion = Suspicion::Witnessed;
+            return Step::Narrow;
+        };
+        let count = lines.end - lines.start;
+        match outcome {
+            Outcome::Delivered { rejected } => self.pass(lines.end, rejected.min(count), bytes, elapsed),
+            Outcome::Refused { invalid } if invalid >= count => self.reject(lines, bytes, elapsed),
+            Outcome::Refused { .. } | Outcome::TooLarge if is_witnessed => self.reject(lines, bytes, elapsed),
+            Outcome::Refused { .. } | Outcome::TooLarge if count == 1 => {
+                (self.search, self.suspicion) = (Some(lines), Suspicion::NeedsWitness);
+                Step::Narrow
+            }
+            Outcome::Refused { .. } => {
+                // The size ends near the distance between invalid lines, which keeps later searches short.
+                if self.search.as_ref().is_none_or(|search| search.start == lines.start) {
+                    self.size = self.size.min(bytes / 2);
+                }
+                let start = self.search.as_ref().map_or(lines.start, |search| search.start);
+                self.search = Some(start..lines.end);
+                Step::Narrow
+            }
+            Outcome::TooLarge => {
+                (self.size, self.requests_without_growth) = (bytes / 2, REQUESTS_AT_BODY_LIMIT);
+                Step::Narrow
+            }
+            Outcome::Failed { .. } | Outcome::Lost | Outcome::Unsent => self.fail(lines.end, outcome, elapsed),
+        }
+    }
+
+    /// Records that nothing could be sent.
+    pub(super) fn record_unsent(&mut self) -> Step {
+        self.suspicion = Suspicion::None;
+        self.fail(self.next, Outcome::Unsent, Duration::ZERO)
+    }
+
+    fn reject(&mut self, lines: Range<u64>, bytes: u64, elapsed: Duration) -> Step {
+        (self.search, self.requests_without_growth) = (None, 0);
+        self.pass(lines.end, lines.end - lines.start, bytes, elapsed)
+    }
+
+    fn pass(&mut self, end: u64, rejected: u64, bytes: u64, elapsed: Duration) -> Step {
+        (self.next, self.backoff) = (end, BACKOFF_MIN);
+        self.search.take_if(|search| search.end <= end);
+        if self.requests_without_growth > 0 {
+            self.requests_without_growth -= 1;
+        } else if self.search.is_none() && 2 * bytes >= self.size && elapsed < self.growth_time_max {
+            self.size = (2 * self.size.max(bytes)).min(self.size_max);
+        }
+        Step::Passed { rejected, pause: self.late_copy.take().map_or(Duration::ZERO, |copy| copy.pause) }
+    }
+
+    /// Backs off after a request for lines before `end`.
+    fn fail(&mut self, end: u64, outcome: Outcome, elapsed: Duration) -> Step {
+        let (pause, backoff_max, retry_after) = match outcome {
+            Outcome::Unsent => (None, CONNECTION_BACKOFF_MAX, Duration::ZERO),
+            Outcome::Lost => (Some(elapsed.max(PAUSE_MIN)), CONNECTION_BACKOFF_MAX, Duration::ZERO),
+            Outcome::Failed { retry_after } => (Some(elapsed), RESPONSE_BACKOFF_MAX, retry_after),
+            _ => (None, RESPONSE_BACKOFF_MAX, Duration::ZERO),
+        };
+        if let Some(pause) = pause.map(|pause| pause.min(PAUSE_MAX)) {
+            let earlier = self.late_copy.unwrap_or(LateCopy { end, pause });
+            self.late_copy = Some(LateCopy { end: end.min(earlier.end), pause: pause.max(earlier.pause) });
+            self.size = self.size.min((self.size / 2).max(SIZE_AFTER_FAILURES));
+        }
+        let backoff = self.backoff.min(backoff_max);
+        self.backoff = 2 * backoff;
+        Step::Retry { after: backoff.max(retry_after.min(RETRY_AFTER_MAX)) }
+    }
+}
+
+#[cfg(test)]
+mod tests;
