@@ -131,7 +131,7 @@ fn reports_no_inodes(stats: &libc::statvfs) -> bool {
 }
 
 /// Returns the size of the file system of `path`.
-pub(super) fn total_bytes(path: &Path) -> io::Result<u64> {
+pub fn total_bytes(path: &Path) -> io::Result<u64> {
     Ok(statistics(path)?.map_or(UNKNOWN_FREE_BYTES, |stats| stats.f_blocks.saturating_mul(stats.f_frsize)))
 }
 

@@ -132,6 +132,8 @@ pub struct TypeCheck {
     /// The index of the first rejected row, and the number of rejected rows.
     pub first_rejected_row: u32,
     pub rejected_rows: u32,
+    /// The indexes that the rows had before [`FieldTypes::remove_conflicts`] removed them, in order.
+    pub removed_rows: Vec<u32>,
 }
 
 impl FieldTypes {
@@ -325,6 +327,9 @@ impl FieldTypes {
             self.reject_unknown(group, batch, &mut check);
         }
         if check.rejected_rows > 0 {
+            let rejected =
+                batch.rows().zip(0..).filter(|(row, _)| check.rejected_layouts[row.layout as usize]);
+            check.removed_rows = rejected.map(|(_, at)| at).collect();
             *batch = batch.without_layouts(&check.rejected_layouts);
         }
         batch.mark_types_checked();

@@ -46,7 +46,7 @@ impl Record {
     }
 
     /// Creates an empty record that can hold `body_bytes` without reallocating.
-    pub(crate) fn with_capacity(body_bytes: usize) -> Self {
+    pub fn with_capacity(body_bytes: usize) -> Self {
         let mut buffer = AlignedBuffer::with_capacity(RECORD_HEADER_BYTES + body_bytes);
         buffer.resize(RECORD_HEADER_BYTES);
         Self { buffer }

@@ -90,6 +90,7 @@ pub struct Replay<D: Disk> {
     /// The offset in the last segment at which appends can resume, or `None` if they need a new segment.
     resume_offset: Option<u64>,
     bytes_read: u64,
+    has_unreadable_bytes: bool,
     report: ReplayReport,
 }
 
@@ -147,6 +148,7 @@ impl<D: Disk> Replay<D> {
             expected_sequence: FIRST_SEQUENCE,
             resume_offset: None,
             bytes_read: 0,
+            has_unreadable_bytes: false,
             report: ReplayReport::default(),
         };
         replay.scan_dir().await?;
@@ -203,6 +205,25 @@ impl<D: Disk> Replay<D> {
         }
     }
 
+    /// Skips all but the last `keep` segments, and returns how many it skipped. They stay live, and count as
+    /// used up to their length. Must be called before [`Replay::next`].
+    pub fn skip_sealed(&mut self, keep: usize) -> usize {
+        // The last segment decides where appends resume.
+        self.segment_index = self.segments.len().saturating_sub(keep.max(1));
+        for segment in &mut self.segments[..self.segment_index] {
+            segment.used_bytes = segment.file_bytes;
+        }
+        if let Some(first) = self.segments.get(self.segment_index) {
+            self.expected_sequence = first.id.first_sequence;
+        }
+        self.segment_index
+    }
+
+    /// Returns whether an I/O error has hidden part of a segment. Another replay may be able to read it.
+    pub fn has_unreadable_bytes(&self) -> bool {
+        self.has_unreadable_bytes
+    }
+
     /// Sets the options for the journal that [`Replay::finish`] returns.
     pub(crate) fn with_options(mut self, options: JournalOptions) -> Self {
         self.options = options;
@@ -218,6 +239,7 @@ impl<D: Disk> Replay<D> {
             if self.loaded.is_none() {
                 let loaded = self.load().await?;
                 self.bytes_read += loaded.bytes.len() as u64;
+                self.has_unreadable_bytes |= !loaded.unreadable.is_empty();
                 self.loaded = Some(loaded);
             }
             self.read_ahead().await;

@@ -19,6 +19,8 @@ pub struct WriteOutcome {
     pub dropped: u32,
     /// The index in the batch of the first dropped row, and the reason for dropping it.
     pub first_dropped: Option<(u32, DropReason)>,
+    /// The indexes in the batch of all dropped rows, in order. They are not sent to other nodes.
+    pub dropped_rows: Vec<u32>,
     /// True if nothing was stored, because the batch's version is below the replica's fence or watermark.
     pub is_refused: bool,
 }
@@ -28,7 +30,8 @@ impl From<TypeCheck> for WriteOutcome {
         let conflict = type_check.conflict.map(DropReason::FieldTypeConflict);
         let reason = type_check.refused.map(DropReason::TooManyNames).or(conflict);
         let first = reason.map(|reason| (type_check.first_rejected_row, reason));
-        Self { dropped: type_check.rejected_rows, first_dropped: first, is_refused: false }
+        let (dropped, dropped_rows) = (type_check.rejected_rows, type_check.removed_rows);
+        Self { dropped, first_dropped: first, dropped_rows, is_refused: false }
     }
 }
 

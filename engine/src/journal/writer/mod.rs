@@ -294,6 +294,13 @@ impl<D: Disk> Journal<D> {
         segments.filter(|segment| segment.id.first_sequence > sequence).count()
     }
 
+    /// Returns the first sequence number and the used bytes of each unreleased segment, oldest first.
+    pub fn segments(&self) -> Vec<(u64, u64)> {
+        let state = self.state.borrow();
+        let segments = state.sealed.iter().chain(state.active.as_ref().map(|active| &active.segment));
+        segments.map(|segment| (segment.id.first_sequence, segment.used_bytes)).collect()
+    }
+
     pub(crate) fn spare_count(&self) -> usize {
         self.state.borrow().spares.len()
     }
