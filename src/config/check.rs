@@ -66,6 +66,10 @@ impl Config {
         for (is_enabled, interval, key) in intervals {
             errors.require(!is_enabled || !interval.is_zero(), &format!("{key} must be positive"));
         }
+        errors.require(
+            !(1..1 << 20).contains(&self.subscriber.durable_queue_size.0),
+            "subscriber.durable-queue-size must be 0 or at least 1 MiB",
+        );
         let has_database = !monitor.store_enabled || !monitor.store_database.is_empty();
         errors.require(has_database, "monitor.store-database must not be empty");
     }

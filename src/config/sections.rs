@@ -87,7 +87,7 @@ section! { Monitor { store_enabled: bool, store_database: String, store_interval
 
 section! { Subscriber {
     enabled: bool, http_timeout: Duration, insecure_skip_verify: bool, ca_certs: String,
-    write_concurrency: u64, write_buffer_size: u64,
+    write_concurrency: u64, write_buffer_size: u64, durable_queue_size: Size,
 } }
 
 section! { ContinuousQueries {

@@ -48,8 +48,8 @@ mod tests;
 
 pub use encoding::BYTE_ORDER_MARK;
 pub use fuzz::fuzz;
-pub(crate) use limits::{KEY_BYTES_MAX, ROW_FIELDS_MAX};
-pub use limits::{Limits, quoted};
+pub(crate) use limits::KEY_BYTES_MAX;
+pub use limits::{Limits, ROW_FIELDS_MAX, quoted};
 pub use line::{LineEndScanner, find_complete_line_end, is_definite_line_end};
 pub use options::{Options, Precision};
 pub use parse::{Parser, Step};

@@ -6,7 +6,7 @@ pub(crate) const KEY_BYTES_MAX: usize = 65_535;
 /// The maximum number of fields in a row. A wider line is split into rows with the same timestamp, which are
 /// merged on read. The limit exists because write batches store the field count as a `u16`, and to keep a
 /// row's field list small.
-pub(crate) const ROW_FIELDS_MAX: usize = 4_096;
+pub const ROW_FIELDS_MAX: usize = 4_096;
 
 /// The most memory that a field takes in the parser and in a batch, besides its name.
 pub(super) const FIELD_BYTES: usize = 256;

@@ -14,6 +14,7 @@ use tidemark_query::Reject;
 use tidemark_query::source::batch::{BatchReply, Read, Reads};
 use tidemark_runtime::{LocalFuture, PlainError, Priority};
 
+use super::outbox::{DestinationStatus, QueueId};
 use super::request::ReadBatch;
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
@@ -22,6 +23,9 @@ use super::{
 };
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// A core reports its durable queues from memory, so only a stalled one takes this long.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Extracts the payload of a reply, or returns an error from the function if it is another variant.
 macro_rules! payload {
@@ -203,6 +207,27 @@ impl Cores {
 
     pub(crate) async fn user_usage(&self, core: usize) -> Result<Vec<(String, UserUsage)>> {
         Ok(payload!(self.call(core, CoreRequest::UserUsage).await?, UserUsage))
+    }
+
+    /// Returns the status on this node of each destination of each durable subscription in the metadata.
+    /// Fails if a core that serves one does not respond in time.
+    pub(crate) async fn subscription_backlogs(&self) -> Result<Vec<DestinationStatus>> {
+        let queues = QueueId::all_in(&self.view().current());
+        let ask = async |core| {
+            let reply = self.call(core, CoreRequest::SubscriptionBacklogs);
+            let reply = self.runtime().timeout(BACKLOG_TIMEOUT, reply).await.ok_or(Error::Cancelled)?;
+            Ok(payload!(reply?, SubscriptionBacklogs))
+        };
+        let is_home = |core: &usize| queues.iter().any(|queue| queue.home_core(self.count()) == *core);
+        let mut reported = Vec::new();
+        for reply in join_all((0..self.count()).filter(is_home).map(ask).collect()).await {
+            reported.extend(reply?);
+        }
+        let status_of = |queue: &QueueId| {
+            let status = reported.iter().find(|status| status.queue() == *queue);
+            status.cloned().unwrap_or_else(|| DestinationStatus::opening(*queue))
+        };
+        Ok(queues.iter().map(status_of).collect())
     }
 
     /// Returns the node's metric samples since `since_ms`. The node retains one hour.

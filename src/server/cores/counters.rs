@@ -11,7 +11,7 @@ use super::histogram::{BUCKETS, Histogram};
 macro_rules! counters {
     ($($name:ident: $help:literal,)*) => {
         /// One core's counters. Names ending in `_now` are gauges; all others only increase. Names ending in
-        /// `_ns` hold nanoseconds and are exported in seconds.
+        /// `_ns` or `_seconds_now` hold nanoseconds and are exported in seconds.
         #[derive(Default)]
         pub struct Counters {
             $(#[doc = $help] pub $name: Cell<u64>,)*
@@ -98,6 +98,10 @@ counters! {
     listener_errors: "times that a TCP, UDP, Graphite, collectd or OpenTSDB listener failed to store input",
     listener_losses: "times that a listener or its socket dropped input that may have been valid",
     subscription_points_dropped: "points that subscriptions did not deliver",
+    subscription_points_rejected: "dropped points that the destination of a durable subscription cannot take",
+    subscription_backlog_points_now: "points that durable subscriptions have yet to deliver",
+    subscription_backlog_age_seconds_now: "age of the oldest point in the queues of durable subscriptions",
+    subscription_queue_fill_percent_now: "size of the fullest durable queue, in percent of its limit",
     subscription_queue_bytes_now: "bytes that subscriptions have yet to deliver",
     subscription_queues_retrying_now: "subscription queues whose destinations are all failing",
     tcp_points: "points received over TCP",

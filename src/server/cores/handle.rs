@@ -32,6 +32,7 @@ use super::lagging::LaggingReplicas;
 use super::memory::{MemoryShares, Overdrafts};
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
+use super::outbox::Outboxes;
 use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
@@ -150,7 +151,7 @@ impl Cores {
         assert!(self.0.handler.set(handler).is_ok(), "BUG: the core's request handler was set twice");
     }
 
-    pub(super) fn write_timeout(&self) -> Duration {
+    pub(crate) fn write_timeout(&self) -> Duration {
         self.0.write_timeout
     }
 
@@ -185,6 +186,10 @@ impl Cores {
 
     pub(crate) fn series_watches(&self) -> &SeriesWatches {
         &self.0.gauges.series_watches
+    }
+
+    pub(crate) fn outboxes(&self) -> &Outboxes {
+        &self.0.gauges.outboxes
     }
 
     /// Returns the number of connections assigned to each core.

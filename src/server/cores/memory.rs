@@ -46,7 +46,12 @@ pub(crate) struct MemoryShares {
     pub anonymous_requests: u64,
     /// Connections and listeners.
     pub connections: u64,
+    /// The queues of plain subscriptions.
     pub subscriptions: u64,
+    /// The core's part of the node's lines that wait for the disk of a durable subscription.
+    pub outboxes: u64,
+    /// The caches and requests of the durable queues that the core serves.
+    pub durable_queues: u64,
     /// The size of one shard group's field types at which clients can add no more. Each core has a copy.
     pub group_names: u64,
     pub schema_cache: u64,
@@ -103,6 +108,8 @@ impl MemoryShares {
             anonymous_requests: bytes / 32,
             connections: bytes / 8,
             subscriptions: bytes / 8,
+            outboxes: bytes / 8,
+            durable_queues: bytes / 8,
             group_names: bytes / 2,
             // The largest entry has 1 MiB.
             schema_cache: (bytes / 48).min(4 * MIB),

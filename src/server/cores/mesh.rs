@@ -10,6 +10,7 @@ use super::clock::SharedClock;
 use super::lagging::SharedLags;
 use super::memory::{MemoryShares, Overdrafts};
 use super::message::Message;
+use super::outbox::Outboxes;
 use super::series_watch::SeriesWatches;
 
 /// Nodes that share a slot also end each other's leases, which is safe.
@@ -45,6 +46,8 @@ pub(super) struct SharedGauges {
     pub last_type_reset: SharedAtomics,
     /// A single value for the whole node.
     pub admission: Arc<Admission>,
+    /// A single value for the whole node.
+    pub outboxes: Arc<Outboxes>,
 }
 
 /// One core's endpoint in the mesh.
@@ -80,6 +83,7 @@ impl MeshEndpoint {
             needs_versions: SharedAtomics::new(1),
             last_type_reset: SharedAtomics::new(1),
             admission: Arc::default(),
+            outboxes: Arc::new(Outboxes::new(cores as u64 * memory.outboxes)),
         };
         let endpoint = |(core, receiver)| Self {
             core,

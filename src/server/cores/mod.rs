@@ -31,6 +31,7 @@ pub(crate) mod losses;
 pub(crate) mod memory;
 mod mesh;
 mod message;
+pub(crate) mod outbox;
 pub(crate) mod placement;
 mod progress;
 mod replica_check;

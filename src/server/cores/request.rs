@@ -21,6 +21,7 @@ use super::copies::CopyProgress;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::health::{ClusterHealth, CoreHealth};
+use super::outbox::DestinationStatus;
 use super::progress::ClusterProgress;
 use super::report::{CoreReport, ReportRequest};
 
@@ -129,6 +130,8 @@ pub enum CoreRequest {
     StatementStats,
     /// Returns what each user has written and queried through the core.
     UserUsage,
+    /// Returns the status of the durable queues that the core serves.
+    SubscriptionBacklogs,
     /// Returns the node's metric samples since `since_ms`, up to one hour. Core 0 only.
     History {
         since_ms: i64,
@@ -345,6 +348,7 @@ pub enum CoreReply {
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),
     UserUsage(Vec<(String, UserUsage)>),
+    SubscriptionBacklogs(Vec<DestinationStatus>),
     History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
@@ -398,6 +402,7 @@ impl CoreRequest {
             | Self::TaggedStats
             | Self::StatementStats
             | Self::UserUsage
+            | Self::SubscriptionBacklogs
             | Self::WatchRejects(_)
             | Self::History { .. } => Priority::Control,
             Self::StoreRejects(_) => Priority::Background,

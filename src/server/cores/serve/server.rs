@@ -255,6 +255,9 @@ impl<D: Disk> Server<D> {
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
             CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
             CoreRequest::UserUsage => CoreReply::UserUsage(self.services.user_usage()),
+            CoreRequest::SubscriptionBacklogs => {
+                CoreReply::SubscriptionBacklogs(self.services.subscription_backlogs())
+            }
             CoreRequest::WatchRejects(database) => {
                 self.services.watch_rejects(&database);
                 CoreReply::Done(Ok(()))

@@ -7,6 +7,7 @@ use tidemark_query::Reject;
 use tidemark_runtime::{LocalFuture, PlainError};
 
 use super::observer::WriteObserver;
+use crate::cores::outbox::DestinationStatus;
 use crate::cores::request::{
     ClientRequestCount, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
     StatementStats, TaggedStats, UserUsage,
@@ -61,6 +62,10 @@ pub trait NodeServices: 'static {
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
     fn user_usage(&self) -> Vec<(String, UserUsage)> {
+        Vec::new()
+    }
+    /// Returns the status of the durable queues that this core has started.
+    fn subscription_backlogs(&self) -> Vec<DestinationStatus> {
         Vec::new()
     }
     fn history(&self, since_ms: i64) -> NodeHistory;

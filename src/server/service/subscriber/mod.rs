@@ -8,6 +8,7 @@
 
 mod destination;
 mod drops;
+pub(crate) mod durable;
 mod schedule;
 mod sender;
 
