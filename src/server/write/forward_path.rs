@@ -58,6 +58,12 @@ impl ForwardPath {
     }
 }
 
+impl From<Vec<u64>> for ForwardPath {
+    fn from(ids: Vec<u64>) -> Self {
+        Self(ids)
+    }
+}
+
 /// Formats the value of the header.
 impl fmt::Display for ForwardPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -141,14 +141,13 @@ impl<D: Disk> Queue<D> {
     /// `text_bytes_max` of text, or this queue's [part](Resources::text_bytes_max) of the memory, unless
     /// there is only one. The list is empty if the queue turns out to be. An error may pass.
     ///
-    /// The sender *holds* the chunks until its next call, and the limit does not count them as dropped before
-    /// that. It must drop the previous reservation first.
+    /// The sender *holds* the chunks until its next call or [`let_go`](Self::let_go), and the limit does not
+    /// count them as dropped before that. It must drop the previous reservation first.
     pub(super) async fn read(&self, text_bytes_max: usize) -> Result<(Vec<Queued>, Reservation)> {
         let resources = self.resources();
         let mut room = text_bytes_max.min(resources.text_bytes_max()).max(1);
         let mut memory = resources.requests.reserve(Resources::request_bytes(room)).await?;
-        let dropped = self.ledger.borrow_mut().let_go();
-        self.after_change(dropped, DropCause::Limit);
+        self.let_go();
         let mut chunks = Vec::new();
         while room > 0 {
             let Some(next) = self.ledger.borrow().next_to_hold() else { break };
@@ -168,6 +167,12 @@ impl<D: Disk> Queue<D> {
         self.trim_caches();
         memory.set(Resources::request_bytes(chunks.iter().map(|it| it.chunk.text.text_bytes()).sum()));
         Ok((chunks, memory))
+    }
+
+    /// Takes back the chunks that the sender holds.
+    pub(super) fn let_go(&self) {
+        let dropped = self.ledger.borrow_mut().let_go();
+        self.after_change(dropped, DropCause::Limit);
     }
 
     /// Records that the destination has taken the held chunks before `to`, except for `rejected` points.

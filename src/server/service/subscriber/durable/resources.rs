@@ -1,7 +1,8 @@
 //! The disk space and memory of the durable queues of one core.
 //!
 //! Of the memory, a quarter is for caches, and half for requests and appends. The queues get equal parts of
-//! both, so a failing destination cannot starve another. The rest is for the one segment that is being read.
+//! both, so a failing destination cannot starve another. The rest is for the one segment that is being read,
+//! and one compressor.
 
 use std::cell::Cell;
 
@@ -39,6 +40,8 @@ pub(super) struct Resources {
     pub segment_bytes: u64,
     /// Held while a segment is in memory, and while segments are removed. Appends never wait for it.
     pub segment_lock: LocalMutex,
+    /// Held while a sender builds a body, so that one compressor exists at a time.
+    pub compressor_lock: LocalMutex,
     /// Senders wait for it only if their parts are smaller than a chunk.
     pub requests: Pool,
     /// The number of queues that share the memory.
@@ -53,6 +56,7 @@ impl Resources {
             limit_bytes,
             segment_bytes: segment_bytes.next_multiple_of(BLOCK_BYTES as u64),
             segment_lock: LocalMutex::new(),
+            compressor_lock: LocalMutex::new(),
             requests: Pool::new("durable subscriptions", memory_bytes / 2),
             queue_count: Cell::new(1),
         }

@@ -15,6 +15,10 @@ use std::time::Duration;
 /// The text of the first request. It takes a second or two at 256 kbit/s.
 const SIZE_INITIAL: u64 = 256 << 10;
 
+/// Bounds what a failure wastes. It is a sixth of InfluxDB's default `max-body-size`, and gives about 40 MB/s
+/// with a round trip of 100 ms.
+const SIZE_MAX: u64 = 4 << 20;
+
 /// Failures that say nothing about the request halve its size down to this.
 const SIZE_AFTER_FAILURES: u64 = 4 << 10;
 
@@ -92,7 +96,6 @@ pub(super) struct Delivery {
     next: u64,
     /// The bytes of text that a request should have. It has at least one line.
     size: u64,
-    size_max: u64,
     growth_time_max: Duration,
     requests_without_growth: u32,
     /// Refused lines, whose first invalid one is being found by bisection. It contains `next`.
@@ -106,11 +109,10 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Starts at the first line of `backlog`, which an earlier sender may have been sending. A request fails
     /// after `timeout` without progress.
-    pub(super) fn new(backlog: Range<u64>, size_max: u64, timeout: Duration) -> Self {
+    pub(super) fn new(backlog: Range<u64>, timeout: Duration) -> Self {
         Self {
             next: backlog.start,
-            size: SIZE_INITIAL.min(size_max),
-            size_max,
+            size: SIZE_INITIAL,
             // A proxy that buffers a request hides its progress.
             growth_time_max: GROWTH_TIME_MAX.min(timeout / 4),
             requests_without_growth: 0,
@@ -128,14 +130,12 @@ impl Delivery {
 
     /// Returns how many bytes of text to read from the queue at once.
     pub(super) fn read_bytes(&self) -> u64 {
-        self.size.max(SIZE_INITIAL).min(self.size_max)
+        self.size.clamp(SIZE_INITIAL, SIZE_MAX)
     }
 
-    /// Passes the lines before `line` without sending them.
-    pub(super) fn skip_to(&mut self, line: u64) {
-        if line > self.next {
-            (self.next, self.search, self.suspicion) = (line, None, Suspicion::None);
-        }
+    /// Continues at `line`, without sending the lines before it.
+    pub(super) fn seek(&mut self, line: u64) {
+        (self.next, self.search, self.suspicion) = (line, None, Suspicion::None);
     }
 
     /// Returns the next request. The lines before `end` are available, and have `line_bytes` on average.
@@ -158,7 +158,7 @@ impl Delivery {
         let Request::Lines { lines, bytes } = request.clone() else {
             self.witnesses += 1;
             if outcome != (Outcome::Delivered { rejected: 0 }) {
-                return self.fail(self.next + 1, outcome, elapsed);
+                return Step::Retry { after: self.fail(self.next + 1, outcome, elapsed) };
             }
             self.suspicion = Suspicion::Witnessed;
             return Step::Narrow;
@@ -185,12 +185,12 @@ impl Delivery {
                 (self.size, self.requests_without_growth) = (bytes / 2, REQUESTS_AT_BODY_LIMIT);
                 Step::Narrow
             }
-            Outcome::Failed { .. } | Outcome::Lost | Outcome::Unsent => self.fail(lines.end, outcome, elapsed),
+            Outcome::Failed { .. } | Outcome::Lost | Outcome::Unsent => Step::Retry { after: self.fail(lines.end, outcome, elapsed) },
         }
     }
 
-    /// Records that nothing could be sent.
-    pub(super) fn record_unsent(&mut self) -> Step {
+    /// Records that nothing could be sent, and returns how long to wait.
+    pub(super) fn record_unsent(&mut self) -> Duration {
         self.suspicion = Suspicion::None;
         self.fail(self.next, Outcome::Unsent, Duration::ZERO)
     }
@@ -206,13 +206,13 @@ impl Delivery {
         if self.requests_without_growth > 0 {
             self.requests_without_growth -= 1;
         } else if self.search.is_none() && 2 * bytes >= self.size && elapsed < self.growth_time_max {
-            self.size = (2 * self.size.max(bytes)).min(self.size_max);
+            self.size = (2 * self.size.max(bytes)).min(SIZE_MAX);
         }
         Step::Passed { rejected, pause: self.late_copy.take().map_or(Duration::ZERO, |copy| copy.pause) }
     }
 
-    /// Backs off after a request for lines before `end`.
-    fn fail(&mut self, end: u64, outcome: Outcome, elapsed: Duration) -> Step {
+    /// Records that a request for lines before `end` has failed, and returns how long to wait.
+    fn fail(&mut self, end: u64, outcome: Outcome, elapsed: Duration) -> Duration {
         let (pause, backoff_max, retry_after) = match outcome {
             Outcome::Unsent => (None, CONNECTION_BACKOFF_MAX, Duration::ZERO),
             Outcome::Lost => (Some(elapsed.max(PAUSE_MIN)), CONNECTION_BACKOFF_MAX, Duration::ZERO),
@@ -226,7 +226,7 @@ impl Delivery {
         }
         let backoff = self.backoff.min(backoff_max);
         self.backoff = 2 * backoff;
-        Step::Retry { after: backoff.max(retry_after.min(RETRY_AFTER_MAX)) }
+        backoff.max(retry_after.min(RETRY_AFTER_MAX))
     }
 }
 

@@ -7,7 +7,6 @@ use proptest::prelude::*;
 use super::*;
 
 const LINE_BYTES: u64 = 100;
-const SIZE_MAX: u64 = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 /// Line `n` writes the value `n` to the point `n % POINTS`.
@@ -86,7 +85,7 @@ impl Model {
 
     /// Delivers all lines, and checks the final values and the count of rejected lines.
     fn run(mut self) -> Self {
-        let mut delivery = Delivery::new(0..0, SIZE_MAX, TIMEOUT);
+        let mut delivery = Delivery::new(0..0, TIMEOUT);
         while delivery.next_line() < self.lines {
             assert!(self.requests < 100_000, "the delivery is stuck at line {}", delivery.next_line());
             let request = delivery.plan(self.lines, LINE_BYTES);
@@ -173,7 +172,7 @@ fn invalid_lines_cost_few_requests_and_no_waiting() {
 #[test]
 fn failures_back_off_to_their_limits() {
     let check = |outcome, expected_ms: [u128; 8]| {
-        let mut delivery = Delivery::new(0..0, SIZE_MAX, TIMEOUT);
+        let mut delivery = Delivery::new(0..0, TIMEOUT);
         let waits = [(); 8].map(|()| match delivery.record(&delivery.plan(9, 1), outcome, ROUND_TRIP) {
             Step::Retry { after } => after.as_millis(),
             step => panic!("{step:?}"),
@@ -189,7 +188,7 @@ fn failures_back_off_to_their_limits() {
 
 #[test]
 fn new_sender_pauses_for_the_request_of_its_predecessor() {
-    let mut delivery = Delivery::new(5..90, SIZE_MAX, TIMEOUT);
+    let mut delivery = Delivery::new(5..90, TIMEOUT);
     let request = delivery.plan(90, LINE_BYTES);
     assert_eq!(request, Request::Lines { lines: 5..6, bytes: LINE_BYTES });
     let step = delivery.record(&request, Outcome::Delivered { rejected: 0 }, ROUND_TRIP);
