@@ -28,7 +28,8 @@ fn wrong_token_discards_nothing_and_can_be_replaced() {
     let mut center = empty_node("");
     execute(&center, "CREATE USER root WITH PASSWORD 'p' WITH ALL PRIVILEGES");
     execute(&center, "CREATE USER site WITH PASSWORD 'site-password'; GRANT APPEND ON d TO site");
-    let response: Value = serde_json::from_str(&execute(&center, "CREATE TOKEN t FOR site")).expect("no JSON");
+    let response: Value =
+        serde_json::from_str(&execute(&center, "CREATE TOKEN t FOR site")).expect("no JSON");
     let token = response["results"][0]["series"][0]["values"][0][0].as_str().expect("no token");
     center.stop();
     center.configuration = format!("auth-enabled = true\n{QUIET}");
@@ -83,7 +84,10 @@ fn requests_shrink_to_a_body_limit_that_only_one_line_exceeds() {
     let center = empty_node("max-body-size = 20000");
     let edge = edge::start(1, "", &[url(&center)]);
     let lines = |times: std::ops::Range<u32>| String::from_iter(times.map(|time| format!("m v=1 {time}\n")));
-    edge::write(&edge, &format!("{}m s=\"{}\" 1\n{}", lines(0..9000), "x".repeat(30_000), lines(9000..20_000)));
+    edge::write(
+        &edge,
+        &format!("{}m s=\"{}\" 1\n{}", lines(0..9000), "x".repeat(30_000), lines(9000..20_000)),
+    );
     assert_eq!(drain(&edge), [20_000, 0, 1]);
     assert!(execute(&center, "SELECT count(v) FROM m").contains(",20000]"));
 }
@@ -146,7 +150,8 @@ fn point_that_has_passed_too_many_clusters_is_rejected_unsent() {
     let receiver = Receiver::start(204);
     let edge = edge::start(1, "", &[local_url(receiver.port)]);
     let path = Vec::from_iter((1..=16).map(|id| format!("{id:x}"))).join(",");
-    let reply = edge.client().request("POST", "/write?db=d", &[("X-Tidemark-Forwarded-By", &path)], b"m v=1 1");
+    let reply =
+        edge.client().request("POST", "/write?db=d", &[("X-Tidemark-Forwarded-By", &path)], b"m v=1 1");
     assert_eq!(reply.status, 204);
     edge::write(&edge, "m v=2 2");
     assert_eq!(drain(&edge), [1, 0, 1]);
@@ -171,10 +176,13 @@ fn sixteen_lagging_destinations_share_little_memory() {
     let is_up = Arc::new(AtomicBool::new(false));
     let start = |_| {
         let is_up = Arc::clone(&is_up);
-        local_url(Receiver::start_responding(move |_| if is_up.load(Ordering::SeqCst) { 204 } else { 503 }).port)
+        local_url(
+            Receiver::start_responding(move |_| if is_up.load(Ordering::SeqCst) { 204 } else { 503 }).port,
+        )
     };
     // Half of them never recover.
-    let failing = (0..8).map(|at| local_url(if at % 2 == 0 { free_port() } else { Receiver::start(503).port }));
+    let failing =
+        (0..8).map(|at| local_url(if at % 2 == 0 { free_port() } else { Receiver::start(503).port }));
     let urls = Vec::from_iter(failing.chain((0..8).map(start)));
     let edge = edge::start(1, "memory = \"64m\"", &urls);
     for first in (0..100_000_u64).step_by(5000) {

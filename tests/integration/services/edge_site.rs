@@ -92,7 +92,8 @@ fn check_kills(kills: u64, mut influxdb: Option<InfluxDb>) {
     let (client, writers) = (&edge.client(), &Writers::default());
     let expected: Points = thread::scope(|scope| {
         let stop = StopOnDrop(writers);
-        let threads = Vec::from_iter((0..WRITERS).map(|at| scope.spawn(move || writers.run(client, at, seed))));
+        let threads =
+            Vec::from_iter((0..WRITERS).map(|at| scope.spawn(move || writers.run(client, at, seed))));
         for kill in 0..kills {
             // Most kills should hit senders that have resumed.
             writers.wait_for_writes(50 + random.below(400));

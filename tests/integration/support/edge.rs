@@ -15,7 +15,10 @@ pub fn start(cores: usize, configuration: &str, urls: &[String]) -> Node {
 }
 
 pub fn subscribe(node: &Node, urls: &[String]) {
-    execute(node, &format!("CREATE SUBSCRIPTION up ON d.autogen DESTINATIONS ALL '{}' DURABLE", urls.join("', '")));
+    execute(
+        node,
+        &format!("CREATE SUBSCRIPTION up ON d.autogen DESTINATIONS ALL '{}' DURABLE", urls.join("', '")),
+    );
 }
 
 pub fn url(node: &Node) -> String {

@@ -187,11 +187,14 @@ impl Destination {
 pub(super) async fn resolve(runtime: &Runtime, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let name = (host.to_owned(), port);
     let resolved = runtime.offload(move || name.to_socket_addrs().map(Iterator::collect::<Vec<_>>)).await;
-    let mut addresses = resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
+    let mut addresses =
+        resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
     let first = addresses.first().ok_or_else(|| io::Error::other(format!("{host} has no address")))?.ip();
     addresses.retain(|address| is_allowed(address.ip()));
     if addresses.is_empty() {
-        return Err(io::Error::other(format!("address {first} is not allowed as a subscription destination")));
+        return Err(io::Error::other(format!(
+            "address {first} is not allowed as a subscription destination"
+        )));
     }
     Ok(addresses)
 }

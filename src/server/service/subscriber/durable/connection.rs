@@ -86,7 +86,8 @@ impl<'a> Connection<'a> {
         }
         let request = request.body(Full::new(body)).map_err(io::Error::other)?;
         let (mut client, watched) = self.open.take().ok_or(io::ErrorKind::NotConnected)?;
-        let response = watched.while_moving(self.runtime, self.settings.timeout, client.send(request)).await?;
+        let response =
+            watched.while_moving(self.runtime, self.settings.timeout, client.send(request)).await?;
         // An early response leaves a part of the request in the kernel, and a long one is not read to its end.
         if client.is_reusable().await {
             self.open = Some((client, watched));

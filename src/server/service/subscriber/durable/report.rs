@@ -87,7 +87,8 @@ impl Reporter {
         });
         if self.stalled.is_none() && now_ns - since_ns >= STALLED_AFTER_SECONDS * 1_000_000_000 {
             let cause = format!("a durable subscription has delivered nothing for {STALLED_AFTER_SECONDS} s");
-            self.stalled = Some(self.cores.service_problems().raise(ServiceProblem::SubscriptionStalled, cause));
+            self.stalled =
+                Some(self.cores.service_problems().raise(ServiceProblem::SubscriptionStalled, cause));
         }
         self.report.failures.update(|failures| failures + 1);
         self.report.error.replace(error);

@@ -44,7 +44,9 @@ pub(super) async fn gzip_lines<'a>(
         first += points;
         match &chunk.text {
             _ if wanted.is_empty() => {}
-            Text::Deflated { blocks, crc32, text_bytes } if effort == Effort::Fast && wanted == (0..points) => {
+            Text::Deflated { blocks, crc32, text_bytes }
+                if effort == Effort::Fast && wanted == (0..points) =>
+            {
                 member.splice(blocks, *crc32, *text_bytes);
                 budget.consume(blocks.len() as u64).await;
             }
@@ -173,7 +175,8 @@ mod tests {
     #[test]
     fn deflated_chunk_is_compressed_again_only_on_request() {
         let chunk = chunk(0..3000);
-        let body = |effort| block_on(gzip_lines([&chunk].into_iter(), 0..3000, effort)).expect("invalid chunk");
+        let body =
+            |effort| block_on(gzip_lines([&chunk].into_iter(), 0..3000, effort)).expect("invalid chunk");
         assert!(body(Effort::Fast)[GZIP_HEADER.len()..].starts_with(chunk.text.stored()));
         assert!(body(Effort::Small).len() < chunk.text.stored().len() * 3 / 4);
     }

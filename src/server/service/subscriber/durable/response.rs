@@ -62,14 +62,17 @@ mod tests {
 
     #[test]
     fn only_evidence_about_lines_rejects_them() {
-        let check = |status, body: &str, expected| assert_eq!(respond(status, &[], body).0, expected, "{body}");
+        let check =
+            |status, body: &str, expected| assert_eq!(respond(status, &[], body).0, expected, "{body}");
         let v1 = |status, text: &str, expected| check(status, &format!(r#"{{"error":"{text}"}}"#), expected);
         check(204, "", Delivered { rejected: 0 });
         check(200, "ok", Delivered { rejected: 0 });
         v1(400, "partial write: points beyond retention policy dropped=3", Delivered { rejected: 3 });
-        v1(400, r"partial write: unable to parse 'a': x\nunable to parse 'b': y dropped=1", Delivered {
-            rejected: 3,
-        });
+        v1(
+            400,
+            r"partial write: unable to parse 'a': x\nunable to parse 'b': y dropped=1",
+            Delivered { rejected: 3 },
+        );
         v1(400, "partial write: max-values-per-tag limit exceeded", Delivered { rejected: 1 });
         v1(400, r"unable to parse 'm v=1u 1': x\nunable to parse 'partial write': y", Refused { invalid: 2 });
         v1(400, r#"unable to parse 'm,t=a s=\"\nunable to parse '\",v=1u 1': x"#, Refused { invalid: 1 });
@@ -81,7 +84,8 @@ mod tests {
         v1(500, "retention policy not found: rp", RETRY);
         [301, 401, 403, 404, 429, 502, 508].into_iter().for_each(|it| v1(it, "unable to parse 'm'", RETRY));
 
-        let v2 = r#"{"code":"x", "message" : "failure writing points to database: partial write: y dropped=2"}"#;
+        let v2 =
+            r#"{"code":"x", "message" : "failure writing points to database: partial write: y dropped=2"}"#;
         check(422, v2, Delivered { rejected: 2 });
         let data = r#""data":[{"error_message":"unable to parse 'a'"},{"error_message":"b"}]"#;
         let v3 = |text: &str, expected| check(400, &format!(r#"{{"error":"{text}",{data}}}"#), expected);

@@ -227,11 +227,7 @@ impl<'a, D: Disk> Sender<'a, D> {
     }
 
     /// Sends `lines`, counted from the start of `chunks`, which must not be empty.
-    async fn send(
-        &mut self,
-        chunks: impl Iterator<Item = &Chunk> + Clone,
-        lines: Range<u64>,
-    ) -> Attempt {
+    async fn send(&mut self, chunks: impl Iterator<Item = &Chunk> + Clone, lines: Range<u64>) -> Attempt {
         let path = ForwardPath::from(chunks.clone().next().map(|it| it.path.clone()).unwrap_or_default());
         let path = path.through(self.cores.view().current().cluster_id);
         let compressing = self.queue.resources().compressor_lock.lock().await;

@@ -44,12 +44,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The destination has all the lines that it will ever take. It has called `rejected` of them invalid.
-    Delivered { rejected: u64 },
+    Delivered {
+        rejected: u64,
+    },
     /// The destination has refused the whole request, and has named the errors of `invalid` lines.
-    Refused { invalid: u64 },
+    Refused {
+        invalid: u64,
+    },
     TooLarge,
     /// Any other response. `retry_after` may be zero.
-    Failed { retry_after: Duration },
+    Failed {
+        retry_after: Duration,
+    },
     /// The request got no response.
     Lost,
     /// Nothing was sent.
@@ -69,10 +75,15 @@ pub(super) enum Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// Lines have been passed, of which `rejected` are invalid. Continue after `pause`, which may be zero.
-    Passed { rejected: u64, pause: Duration },
+    Passed {
+        rejected: u64,
+        pause: Duration,
+    },
     /// Send the next request at once, to narrow down a refusal.
     Narrow,
-    Retry { after: Duration },
+    Retry {
+        after: Duration,
+    },
 }
 
 /// The evidence against the next line, which the destination has refused without naming an error.
@@ -185,7 +196,9 @@ impl Delivery {
                 (self.size, self.requests_without_growth) = (bytes / 2, REQUESTS_AT_BODY_LIMIT);
                 Step::Narrow
             }
-            Outcome::Failed { .. } | Outcome::Lost | Outcome::Unsent => Step::Retry { after: self.fail(lines.end, outcome, elapsed) },
+            Outcome::Failed { .. } | Outcome::Lost | Outcome::Unsent => {
+                Step::Retry { after: self.fail(lines.end, outcome, elapsed) }
+            }
         }
     }
 
