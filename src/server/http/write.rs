@@ -146,8 +146,10 @@ impl Http {
             && !may_be_compressed(head)
             && !self.config.http.write_tracing
             && !self.should_buffer_bodies(target.database)
-            && let Some(streaming) =
-                self.writer.begin_streaming(self.write_request(&target, authorized, head)).map(Box::new)
+            && let Some(streaming) = self
+                .writer
+                .begin_streaming(self.write_request(&target, authorized, head), &path)
+                .map(Box::new)
         {
             let written = self.boxed(head, self.write_streaming(head, body, streaming)).await?;
             self.record_rejects(head, &self.write_request(&target, authorized, head), None, &written);

@@ -10,7 +10,12 @@ use super::{Consistency, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::placement::width::NewGroup;
 use crate::cores::Now;
 use crate::cores::destination::Destination;
+use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
+
+/// Called when the batches of a write are ordered among those of other writes. If it is already known which
+/// batches fail and which rows are dropped before any is stored, it gets one result per batch.
+pub type OnOrdered<'a> = &'a dyn Fn(Option<&[Result<WriteOutcome, WriteError>]>);
 
 /// The node services that the write path depends on.
 pub trait Backend {
@@ -58,6 +63,27 @@ pub trait Backend {
         batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>>;
+
+    /// Like [`write`](Self::write). Calls `on_ordered` once, unless all batches fail before they are sent.
+    async fn write_in_order(
+        &self,
+        batches: Vec<RoutedBatch>,
+        consistency: Consistency,
+        on_ordered: OnOrdered<'_>,
+    ) -> Vec<Result<WriteOutcome, WriteError>> {
+        on_ordered(None);
+        self.write(batches, consistency).await
+    }
+
+    /// Returns the way to the queues of durable subscriptions. It is required if the metadata has any.
+    fn outboxes(&self) -> Option<&Outboxes> {
+        None
+    }
+
+    /// Completes after the longest time that a write may wait for a queue.
+    async fn sleep_for_write_timeout(&self) {
+        std::future::pending().await
+    }
 
     /// Lets other tasks run.
     async fn yield_now(&self);

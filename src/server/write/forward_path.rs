@@ -32,6 +32,10 @@ impl ForwardPath {
         }
     }
 
+    pub(crate) fn ids(&self) -> &[u64] {
+        &self.0
+    }
+
     pub(crate) fn contains(&self, cluster_id: u64) -> bool {
         self.0.contains(&cluster_id)
     }

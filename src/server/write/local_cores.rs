@@ -19,6 +19,7 @@ use crate::cluster::Nodes;
 use crate::cluster::placement::width;
 use crate::cluster::replication::field_types;
 use crate::cores::destination::Destination;
+use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writes};
 
@@ -220,6 +221,14 @@ impl Backend for LocalCores {
             }
         }
         results
+    }
+
+    fn outboxes(&self) -> Option<&Outboxes> {
+        Some(self.cores.outboxes())
+    }
+
+    async fn sleep_for_write_timeout(&self) {
+        self.cores.runtime().sleep(self.cores.write_timeout()).await;
     }
 
     async fn yield_now(&self) {

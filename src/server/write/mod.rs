@@ -5,10 +5,10 @@
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
 //!    per shard. Missing shard groups are created. The [`series_gate`] first applies the series limit.
 //! 4. Compress the batches where that pays, send them to all shard owners concurrently, and wait until they
-//!    are durable.
+//!    are durable. If the policy has [`durable`] subscriptions, also wait until their queues have the lines.
 //! 5. If points were dropped, report the reason for the first dropped line.
 //! 6. Record writes to windows that a continuous query has already computed ([`late_points`]), and copy
-//!    points to subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
+//!    points to plain subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
 //!    because only it knows the client.
 //!
 //! Points from other protocols ([`Points`]) enter at step 3.
@@ -20,6 +20,7 @@
 mod backend;
 mod buffers;
 pub(crate) mod consistency;
+mod durable;
 pub(crate) mod error;
 mod field_types;
 pub(crate) mod forward_path;
@@ -50,6 +51,7 @@ use tidemark_meta::{Feature, RetentionPolicyInfo};
 
 pub use crate::cluster::placement::width::NewGroup;
 use buffers::BufferPool;
+use durable::{Collector, DurableWrite};
 use forward_path::ForwardPath;
 use observers::Observers;
 use router::Router;
@@ -174,7 +176,7 @@ impl<B: Backend> Writer<B> {
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut work = self.begin(request, body).await?;
+        let mut work = self.begin(request, body, &path).await?;
         let sent = self.route_and_send(request, &mut work).await;
         *may_be_stored = work.may_be_stored(&sent);
         self.observers().notify(request, body, path, &work.router).await;
@@ -186,6 +188,7 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         body: Body<'b>,
+        path: &ForwardPath,
     ) -> Result<Workspace<'b>, WriteError> {
         let (mut policy, mut gate) = self.policy_and_gate(request)?;
         gate.take_if(|_| matches!(body, Body::Results(_)));
@@ -193,8 +196,9 @@ impl<B: Backend> Writer<B> {
             (policy, gate) = Box::pin(self.settle_gate(request, body, policy, outdated)).await?;
         }
         let mut work = Workspace::new(&self.buffers, request, body);
+        let collector = Collector::new(&policy, path);
         work.router.begin(policy, self.backend.now_at(request.now));
-        work.router.gate = gate;
+        (work.router.gate, work.router.collector) = (gate, collector);
         Ok(work)
     }
 
@@ -256,10 +260,12 @@ impl<B: Backend> Writer<B> {
         consistency: Consistency,
         work: &mut Workspace<'_>,
     ) -> Result<(), WriteError> {
-        let Outgoing { mut batches, lines, _memory } = work.take_batches(&self.buffers);
+        let Outgoing { mut batches, lines, collected, _memory } = work.take_batches(&self.buffers);
         self.compress(&mut batches, work).await;
         // A long body may outlast its first admission.
         self.admit(request.consistency).await?;
+        let durable =
+            collected.map(|collected| DurableWrite::admit(&self.backend, *collected)).transpose()?;
         let version = self.backend.next_write_version();
         batches.iter_mut().for_each(|routed| routed.write.batch.set_version(version));
         let unconfirmed = self
@@ -267,8 +273,12 @@ impl<B: Backend> Writer<B> {
             .may_be_misdirected(request)
             .then(|| request.destinations(&batches, version.timestamp, self.backend.metadata().index));
         work.record_sending(&batches, request.now);
-        let results = self.backend.write(batches, consistency).await;
+        let (results, queued) = match durable {
+            Some(durable) => Box::pin(durable.write(&self.backend, batches, consistency)).await,
+            None => (self.backend.write(batches, consistency).await, Ok(())),
+        };
         work.record_results(results, &lines, || self.backend.metadata().nodes.len() > 1)?;
+        queued?;
         match unconfirmed {
             Some(destinations) => Box::pin(self.backend.record_unconfirmed(destinations)).await,
             None => Ok(()),

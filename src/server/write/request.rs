@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn streamed_write_stays_in_its_renamed_database() {
         let writer = Writer::new(fake_backend(0));
-        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
+        let mut stream = writer.stream_to_db().expect("failed to start a streaming write");
         block_on(stream.push(b"m v=1 1\n"));
         writer.backend().rename_and_reuse_name();
         block_on(stream.push(b"m v=2\n"));

@@ -19,6 +19,7 @@ use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
+use super::durable::Collector;
 use super::series_gate::SeriesGate;
 use super::window::{Violations, WriteWindow};
 use crate::cores::Now;
@@ -36,6 +37,8 @@ pub struct Router {
     window: WriteWindow,
     /// Set after [`Self::begin`] if a series limit applies.
     pub(super) gate: Option<Box<SeriesGate>>,
+    /// Set after [`Self::begin`] if the policy has a durable subscription.
+    pub(super) collector: Option<Box<Collector>>,
     /// The shard groups seen since the batches were last taken, in order of appearance.
     routes: Vec<GroupRoute>,
     /// Each group's start time and index in `routes`, sorted by start time.
@@ -58,7 +61,7 @@ pub struct Router {
     earlier_positions: HashMap<(u32, u32), u32>,
     /// Incremented whenever the batches are taken, which invalidates `last_locations`.
     generation: u32,
-    /// Estimated size of the pending batches.
+    /// Estimated size of the pending batches, and of their collected lines.
     pending_bytes: usize,
     /// Points routed since the start of the request.
     points: u64,
@@ -169,7 +172,7 @@ impl Router {
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: Now) {
         self.window = WriteWindow::new(&policy, now);
         self.policy = Some(policy);
-        self.gate = None;
+        (self.gate, self.collector) = (None, None);
         self.missing_group_time = None;
         self.skips_points_without_group = false;
         self.clear_batches();
@@ -212,6 +215,7 @@ impl Router {
             + (self.last_locations.capacity() + self.earlier_positions.capacity())
                 * size_of::<SeriesLocation>()
             + self.pending_bytes
+            + self.collector.as_ref().map_or(0, |collector| collector.buffer_bytes())
     }
 
     /// Moves the buffers to a new router, after the batches have been taken. The request's state stays here.
@@ -411,6 +415,9 @@ impl Sink for Router {
         pending.builder.add_row(position, layout, timestamp, point.values);
         pending.lines.push(point.line);
         self.pending_bytes += point.values.len() + 8;
+        if let Some(collector) = &mut self.collector {
+            self.pending_bytes += collector.push(point, batch);
+        }
         self.points += 1;
         self.earliest_timestamp = self.earliest_timestamp.min(timestamp);
         SinkAction::Continue

@@ -292,9 +292,9 @@ mod tests {
     #[test]
     fn streamed_write_passes_the_gate_unless_it_would_have_to_wait() {
         let stops = [stop("m", None)];
-        assert!(limited(&stops, 0, &[]).begin_streaming(request("")).is_none());
+        assert!(limited(&stops, 0, &[]).stream_to_db().is_none());
         let writer = limited(&stops, 1, &[]);
-        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
+        let mut stream = writer.stream_to_db().expect("failed to start a streaming write");
         block_on(stream.push(b"m v=1\n"));
         assert_eq!(block_on(stream.finish()).map_err(|error| error.status()), Err(400));
     }

@@ -9,6 +9,8 @@ use tidemark_line_protocol::{Parser, Step};
 use tidemark_memory::Reservation;
 
 use super::buffers::WriteBuffers;
+use super::durable::Collector;
+use super::forward_path::ForwardPath;
 use super::router::Router;
 use super::stream_queue::{STREAMS_MAX, StreamTicket};
 use super::workspace::{BYTES_PER_YIELD, Input, Workspace};
@@ -33,13 +35,14 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
 
 impl<B: Backend> Writer<B> {
     /// Starts a streaming write. Returns `None` if the body must be buffered instead, which is the case if:
-    /// - it may be parsed again, for a subscription or to track late writes for a continuous query;
+    /// - it may be parsed again, for a plain subscription or to track late writes for a continuous query;
     /// - the retention policy is unknown;
     /// - it must wait for the known series of a stopped measurement; or
     /// - too many streaming writes are active.
     pub(crate) fn begin_streaming<'w, 'r>(
         &'w self,
         request: WriteRequest<'r>,
+        path: &ForwardPath,
     ) -> Option<StreamingWrite<'w, 'r, B>> {
         if !self.late_tracker.is_empty() || !self.taps.is_empty() {
             return None;
@@ -51,8 +54,9 @@ impl<B: Backend> Writer<B> {
         }
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router, memory } = self.buffers.take();
+        let collector = Collector::new(&policy, path);
         router.begin(policy, self.backend.now_at(request.now));
-        router.gate = gate;
+        (router.gate, router.collector) = (gate, collector);
         router.has_large_input = true;
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);
@@ -187,7 +191,7 @@ mod tests {
         body: &[u8],
         split_offsets: &[usize],
     ) -> Result<WriteSummary, WriteError> {
-        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
+        let mut stream = writer.stream_to_db().expect("failed to start a streaming write");
         let mut at = 0;
         for &cut in split_offsets {
             push(&mut stream, &body[at..cut]);
@@ -256,7 +260,7 @@ mod tests {
             (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, TIME + at)).collect();
         for round in 1..3 {
             let before = rows(&writer).len();
-            let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
+            let mut stream = writer.stream_to_db().expect("failed to start a streaming write");
             let mut chunks = body.as_bytes().chunks(200_000);
             push(&mut stream, chunks.next().expect("the body is empty"));
             assert_eq!(
@@ -288,16 +292,16 @@ mod tests {
         let writer = Writer::new(fake_backend(0));
         for _ in 0..2 * STREAMS_MAX {
             push(
-                &mut writer.begin_streaming(request("")).expect("failed to start a streaming write"),
+                &mut writer.stream_to_db().expect("failed to start a streaming write"),
                 b"m v=1\nm v=2\nm v=",
             );
         }
         let mut streams: Vec<_> = (0..STREAMS_MAX)
-            .map(|_| writer.begin_streaming(request("")).expect("failed to start a streaming write"))
+            .map(|_| writer.stream_to_db().expect("failed to start a streaming write"))
             .collect();
-        assert!(writer.begin_streaming(request("")).is_none(), "the limit on streaming writes must apply");
+        assert!(writer.stream_to_db().is_none(), "the limit on streaming writes must apply");
         streams.pop();
-        assert!(writer.begin_streaming(request("")).is_some());
+        assert!(writer.stream_to_db().is_some());
         assert!(rows(&writer).is_empty());
     }
 
@@ -305,14 +309,14 @@ mod tests {
     fn database_dropped_during_write_is_not_found() {
         let writer = Writer::new(fake_backend(0));
         block_on(writer.write_lines(&request(""), b"m v=1")).expect("failed to write");
-        let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
+        let mut stream = writer.stream_to_db().expect("failed to start a streaming write");
         push(&mut stream, b"m v=2\n");
         writer.backend().drop_all();
         // One line for an existing shard group, and one for a group that can no longer be created.
         push(&mut stream, format!("m v=3\nm v=4 {TIME}\n").as_bytes());
         let error = block_on(stream.finish()).expect_err("a write to a dropped database must fail");
         assert_eq!((error.status(), error.to_string().as_str()), (404, "database not found: \"db\""));
-        assert!(writer.begin_streaming(request("")).is_none(), "an unknown database must not be streamed");
+        assert!(writer.stream_to_db().is_none(), "an unknown database must not be streamed");
         assert_eq!(rows(&writer).len(), 1);
     }
 }

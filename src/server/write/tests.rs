@@ -13,6 +13,7 @@ use tidemark_line_protocol::Precision;
 use tidemark_model::FieldType;
 
 use super::*;
+use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
 
 const HOUR: i64 = 3_600_000_000_000;
@@ -23,12 +24,12 @@ pub(crate) const POLICY: RetentionPolicyId = RetentionPolicyId(2);
 /// A backend that records the batches it receives and can inject failures.
 #[derive(Default)]
 pub(crate) struct FakeBackend {
-    meta: RefCell<Arc<ClusterMeta>>,
+    pub(super) meta: RefCell<Arc<ClusterMeta>>,
     groups_created: Cell<u64>,
     /// Received batches by shard id.
     received: RefCell<BTreeMap<u64, Vec<Batch>>>,
     /// Rows with these field names are dropped as type conflicts.
-    conflicting_fields: RefCell<Vec<Vec<u8>>>,
+    pub(super) conflicting_fields: RefCell<Vec<Vec<u8>>>,
     pub(crate) injected_error: RefCell<Option<Error>>,
     /// Returned for every batch after storing it, as when too few replicas respond.
     error_after_storing: RefCell<Option<WriteError>>,
@@ -39,6 +40,7 @@ pub(crate) struct FakeBackend {
     /// The most batches that were sent at once.
     batches_peak: Cell<usize>,
     watch: RefCell<Option<Arc<SeriesWatch>>>,
+    pub(super) outboxes: Option<Outboxes>,
 }
 
 /// Returns a database named `db`. Its two policies have the ids that follow `id`.
@@ -152,6 +154,7 @@ impl Backend for FakeBackend {
                     .find(|(_, name)| self.conflicting_fields.borrow().iter().any(|c| c == name));
                 if let Some((input_type, field)) = conflict {
                     outcome.dropped += 1;
+                    outcome.dropped_rows.push(at as u32);
                     outcome.first_dropped.get_or_insert((
                         at as u32,
                         DropReason::FieldTypeConflict(FieldTypeConflict {
@@ -167,6 +170,10 @@ impl Backend for FakeBackend {
             self.received.borrow_mut().entry(write.shard.0).or_default().push(batch);
         }
         outcomes
+    }
+
+    fn outboxes(&self) -> Option<&Outboxes> {
+        self.outboxes.as_ref()
     }
 
     async fn yield_now(&self) {
@@ -201,6 +208,13 @@ impl FakeBackend {
     /// Drops every database.
     pub(crate) fn drop_all(&self) {
         *self.meta.borrow_mut() = Arc::new(ClusterMeta::default());
+    }
+}
+
+impl Writer<FakeBackend> {
+    /// Starts a client's streaming write to the default policy.
+    pub(crate) fn stream_to_db(&self) -> Option<StreamingWrite<'_, 'static, FakeBackend>> {
+        self.begin_streaming(request(""), &ForwardPath::default())
     }
 }
 
@@ -240,6 +254,24 @@ pub(crate) fn rows(writer: &Writer<FakeBackend>) -> Vec<(String, i64)> {
         })
         .collect();
     rows.sort();
+    rows
+}
+
+/// Returns the key, timestamp, field names and values of every row without a conflict, in the order of their
+/// keys and timestamps, and then of their arrival.
+pub(crate) fn stored_rows(writer: &Writer<FakeBackend>) -> Vec<(Vec<u8>, i64, Vec<u8>)> {
+    let (mut rows, conflicting) = (Vec::new(), writer.backend().conflicting_fields.borrow());
+    for batch in writer.backend().received.borrow().values().flatten() {
+        let keys = batch.series().decode_all();
+        for row in batch.rows() {
+            let names = Vec::from_iter(batch.layout(row.layout).fields().map(|(_, name)| name.to_vec()));
+            if !names.iter().any(|name| conflicting.contains(name)) {
+                let fields = [&names.join(&b',')[..], row.values].concat();
+                rows.push((keys.get(row.series).1.to_vec(), row.timestamp, fields));
+            }
+        }
+    }
+    rows.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
     rows
 }
 
@@ -540,7 +572,7 @@ fn lines_that_outgrow_a_step_are_written_once() {
     let [buffered, streamed] =
         [(); 2].map(|()| Writer::with_memory(fake_backend(0), Pool::new("write bodies", 16 << 20)));
     assert_eq!(write(&buffered, &body), expected);
-    let mut stream = streamed.begin_streaming(request("")).expect("failed to start a streaming write");
+    let mut stream = streamed.stream_to_db().expect("failed to start a streaming write");
     body.as_bytes().chunks(100_000).for_each(|chunk| block_on(stream.push(chunk)));
     assert_eq!(block_on(stream.finish()), expected);
     assert!(rows(&buffered) == rows(&unlimited) && rows(&streamed) == rows(&unlimited));

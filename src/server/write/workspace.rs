@@ -6,6 +6,7 @@ use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_memory::Reservation;
 
 use super::buffers::{BufferPool, WriteBuffers};
+use super::durable::Collected;
 use super::router::{RoutedLines, Router};
 use super::{RoutedBatch, WriteError, WriteRequest, WriteSummary};
 
@@ -40,6 +41,8 @@ pub(super) struct Workspace<'b> {
 pub(super) struct Outgoing {
     pub batches: Vec<RoutedBatch>,
     pub lines: Vec<RoutedLines>,
+    /// Set if the policy has a durable subscription.
+    pub collected: Option<Box<Collected>>,
     /// Makes new requests wait for batches that exceed the pool for buffers.
     pub _memory: Option<Reservation>,
 }
@@ -90,7 +93,9 @@ impl<'b> Workspace<'b> {
         let bytes_of = |routed: &RoutedBatch| {
             size_of::<RoutedBatch>() + routed.bytes() + size_of::<u32>() * routed.write.batch.row_count()
         };
-        let batch_bytes: usize = batches.iter().map(bytes_of).sum();
+        let collected = self.router.collector.as_mut().and_then(|collector| collector.take());
+        let batch_bytes = batches.iter().map(bytes_of).sum::<usize>()
+            + collected.as_ref().map_or(0, |collected| collected.rows.allocated_bytes());
         let overflow = self.is_short.then(|| {
             self.router.release_memory();
             pool.bodies.charge(self.memory.bytes() + batch_bytes as u64)
@@ -100,7 +105,7 @@ impl<'b> Workspace<'b> {
             self.memory.set((self.input.allocated_bytes() + own_bytes) as u64);
             pool.put(scratch, self.router.take_buffers());
         }
-        Outgoing { batches, lines, _memory: overflow }
+        Outgoing { batches, lines, collected, _memory: overflow }
     }
 
     /// Compresses a batch, and counts its second copy until the next step.

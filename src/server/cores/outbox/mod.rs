@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures_lite::future::yield_now;
 use tidemark_engine::data::RetentionPolicyId;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, DurableSubscription, SubscriptionId};
@@ -212,13 +213,34 @@ pub(crate) struct Slot {
     lines: Arc<(Lines, Counted)>,
     _points: Counted,
     /// Closes without a message if every line was stored, or if the writer has given up.
-    pub verdict: flume::Receiver<Arc<Verdict>>,
+    verdict: flume::Receiver<Arc<Verdict>>,
     reply: flume::Sender<Result<()>>,
 }
 
 impl Slot {
     pub(crate) fn lines(&self) -> &Lines {
         &self.lines.0
+    }
+
+    /// Returns whether [`stored_chunks`](Self::stored_chunks) would not wait for the writer.
+    pub(crate) fn is_decided(&self) -> bool {
+        self.verdict.is_disconnected()
+    }
+
+    /// Waits for the verdict, and returns the chunks without the withheld lines. Call it only once.
+    pub(crate) async fn stored_chunks(&self) -> Vec<Chunk> {
+        let verdict = self.verdict.recv_async().await.ok();
+        let mut chunks = Vec::with_capacity(self.lines().chunks.len());
+        for (at, chunk) in self.lines().chunks.iter().enumerate() {
+            match verdict.as_ref().and_then(|verdict| verdict.get(at)).filter(|lines| !lines.is_empty()) {
+                None => chunks.push(chunk.clone()),
+                Some(lines) => {
+                    chunks.extend(chunk.without(lines));
+                    yield_now().await;
+                }
+            }
+        }
+        chunks
     }
 
     /// Answers the writer, if it is still waiting for an answer.

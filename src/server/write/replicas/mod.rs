@@ -51,10 +51,12 @@ use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::{PlainError, Runtime};
 
+use super::backend::OnOrdered;
 use super::{Backend, Consistency, LocalCores, NewGroup, RoutedBatch, WriteError, WriteRequest, field_types};
 use crate::cluster::Nodes;
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cores::destination::Destination;
+use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 pub(crate) use credits::SendCredits;
@@ -199,6 +201,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         peers: &PeerContext,
         batches: Vec<RoutedBatch>,
         consistency: Consistency,
+        on_ordered: OnOrdered<'_>,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         let _request = self.local.in_flight().begin_request();
         let Some(types) = self.local.field_types() else {
@@ -228,6 +231,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         }
         let next_version = || self.local.next_write_version();
         let (version, mut meta) = (next_version(), self.local.metadata());
+        on_ordered(Some(&results));
         let mut all_shards_exist = true;
         for routed in &mut to_send {
             // The shards may have changed owners while the request body was arriving.
@@ -329,13 +333,23 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
+        self.write_in_order(batches, consistency, &|_| {}).await
+    }
+
+    async fn write_in_order(
+        &self,
+        batches: Vec<RoutedBatch>,
+        consistency: Consistency,
+        on_ordered: OnOrdered<'_>,
+    ) -> Vec<Result<WriteOutcome, WriteError>> {
         match self.peers.get() {
             // Use this path even for shards that only this node owns. Other nodes may write to them too, so
             // field types must go through the type authority.
             Some(peers) if self.local.metadata().nodes.len() > 1 => {
-                self.replicate(peers, batches, consistency).await
+                self.replicate(peers, batches, consistency, on_ordered).await
             }
             _ => {
+                on_ordered(None);
                 let mut results = self.local.write(batches, consistency).await;
                 // This happens only to a write that was waiting while the node gained its first peer.
                 for result in results
@@ -347,6 +361,14 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
                 results
             }
         }
+    }
+
+    fn outboxes(&self) -> Option<&Outboxes> {
+        self.local.outboxes()
+    }
+
+    async fn sleep_for_write_timeout(&self) {
+        self.local.sleep_for_write_timeout().await;
     }
 
     async fn yield_now(&self) {

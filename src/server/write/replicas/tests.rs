@@ -19,6 +19,7 @@ use tidemark_runtime::sim::Simulation;
 use super::*;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, decode_batches};
 use crate::cluster::{NodeState, ResponseStream, RpcError, RpcMethod};
+use crate::write::durable::tests::{subscribe, text_of, with_queue};
 use crate::write::{WriteRequest, WriteSummary, Writer};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +67,7 @@ struct Cluster {
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
+    outboxes: Outboxes,
 }
 
 /// The coordinator's mock dependencies: the shared cluster, and its own field type cache.
@@ -243,6 +245,10 @@ impl Backend for Node {
         batches.iter().map(|_| Ok(WriteOutcome::default())).collect()
     }
 
+    fn outboxes(&self) -> Option<&Outboxes> {
+        Some(&self.0.outboxes)
+    }
+
     async fn yield_now(&self) {}
 }
 
@@ -355,12 +361,13 @@ struct WriteReport {
     elapsed: Duration,
 }
 
-fn write_to(
+/// Runs `test` with the writer of node 1 and a request at `level`.
+fn with_writer<T: 'static>(
     meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
     level: Consistency,
-    lines: &'static str,
-) -> WriteReport {
+    test: impl AsyncFnOnce(Writer<WriteCoordinator<Node>>, WriteRequest<'static>, Rc<Cluster>) -> T + 'static,
+) -> T {
     let simulation = Simulation::new(7);
     let runtime = simulation.runtime();
     let cluster = Rc::new(Cluster {
@@ -372,6 +379,7 @@ fn write_to(
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
         lagging: LaggingReplicas::new(crate::cores::lagging::SharedLags::new(1), 0),
+        outboxes: Outboxes::new(u64::MAX),
     });
     simulation.block_on(async move {
         let node = Node(Rc::clone(&cluster), Rc::default());
@@ -396,6 +404,18 @@ fn write_to(
             unsigned: false,
             validate_keys: false,
         };
+        test(writer, request, cluster).await
+    })
+}
+
+fn write_to(
+    meta: Arc<ClusterMeta>,
+    conditions: &[(u64, Condition)],
+    level: Consistency,
+    lines: &'static str,
+) -> WriteReport {
+    with_writer(meta, conditions, level, async move |writer, request, cluster| {
+        let runtime = cluster.runtime.clone();
         let start_ns = runtime.monotonic_ns();
         let result = writer.write_lines(&request, lines.as_bytes()).await;
         let elapsed = Duration::from_nanos(runtime.monotonic_ns() - start_ns);
@@ -529,6 +549,20 @@ fn oversized_point_returns_413_only_if_level_cannot_be_met() {
 }
 
 /// Each case lists the rows that are too large for nodes 1, 2 and 3.
+#[test]
+fn write_that_waits_for_a_field_type_is_queued_where_it_gets_its_version() {
+    let meta = metadata_with_serving_owners(&[1, 3]);
+    let text = with_writer(meta, &[], Consistency::One, async |writer, request, cluster| {
+        writer.write_lines(&request, b"m v=1 1").await.expect("write failed");
+        let outbox = subscribe(&mut cluster.meta.borrow_mut(), &cluster.outboxes);
+        cluster.conditions.borrow_mut().insert(2, Condition::BrieflyUnreachable);
+        let waiting = writer.write_lines(&request, b"m v=2 1\nm v=9i 2\nm new=1 1");
+        let passing = writer.write_lines(&request, b"m v=3 1");
+        text_of(&with_queue(&outbox, futures_lite::future::zip(waiting, passing)).await.1)
+    });
+    assert_eq!(text, "m v=3 1\nm v=2 1\nm new=1 1\n");
+}
+
 #[test]
 fn batch_too_large_for_all_owners_gets_no_hints() {
     let check = |rejected: [&'static [i64]; 3]| {
