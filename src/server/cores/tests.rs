@@ -62,6 +62,13 @@ fn two_core_mesh(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>)
     (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other_mailbox)
 }
 
+impl Cores {
+    /// Returns the handle of a node with one core of 64 MiB, which serves no requests.
+    pub(crate) fn without_store(runtime: Runtime, view: View) -> Self {
+        Self::new(&MeshEndpoint::create_all(1, 64 << 20)[0], runtime, view, 1, Duration::from_secs(10))
+    }
+}
+
 /// Returns a request that needs about `bytes` of mailbox credit.
 fn request_of_size(bytes: u64) -> CoreRequest {
     let shard = ShardRef { shard: ShardId(1), group: ShardGroupId(1) };

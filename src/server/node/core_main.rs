@@ -34,6 +34,7 @@ use crate::http::{AccessLog, Http, SpillDirectory};
 use crate::input::shutdown::Shutdown;
 use crate::service::continuous_query;
 use crate::service::subscriber::Subscriber;
+use crate::service::subscriber::durable::DurableSubscriptions;
 
 /// A core's startup state, which is moved to its thread.
 pub(crate) struct CoreMain {
@@ -51,6 +52,8 @@ pub(crate) struct CoreMain {
     pub certificates: Certificates,
     /// TLS configuration for `https://` subscriptions.
     pub subscriber_tls: Option<Arc<rustls::ClientConfig>>,
+    /// The disk space for each queue of a durable subscription.
+    pub queue_limit_bytes: u64,
     pub rpc_auth: RpcAuth,
     pub meta_rpc_channel: MetaRpcChannel,
     pub descriptor: NodeDescriptor,
@@ -138,9 +141,13 @@ impl CoreMain {
         let hints = hints.await.map_err(PlainError::new)?;
         let replica = ReplicaService::new(cores.clone(), Rc::new(peers));
         dispatcher.enable_data_rpcs(cores.clone(), replica, executor.clone());
-        if let Some(subscriber) = services.start_subscriber(self.subscriber_tls) {
-            let _ = registry.subscriber.set(subscriber);
+        let settings = services.subscriber_settings(self.subscriber_tls);
+        if let Some(settings) = settings.clone() {
+            let _ = registry.subscriber.set(services.start_subscriber(settings));
         }
+        let durable =
+            DurableSubscriptions::start(cores.clone(), data_disk.clone(), self.queue_limit_bytes, settings);
+        let _ = registry.durable_subscriptions.set(Rc::clone(&durable));
         if cores.this() == 0 {
             let pending = Rc::clone(&registry.pending_rejects);
             if let Some(rejects) = services.open_rejects(data_disk.clone(), pending).await {
@@ -200,6 +207,7 @@ impl CoreMain {
         if let Err(error) = core.close(shutdown::flush_timeout(elapsed)).await {
             tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");
         }
+        durable.close().await;
         hints.close().await.map_err(PlainError::new)?;
         if let Some(rejects) = registry.rejects.get() {
             rejects.close(cores.now().possible.earliest).await.map_err(PlainError::new)?;

@@ -35,6 +35,7 @@ use std::time::Instant;
 use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
+use tidemark_engine::disk::file_system;
 use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::journal::JournalOptions;
 use tidemark_runtime::{ErrorContext, PlainError, allocator, headroom, host, steady_clock};
@@ -46,6 +47,7 @@ use crate::cores::start::{
     CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
 };
 use crate::http::log_queue::LogQueue;
+use crate::service::subscriber::durable::queue_limit_bytes;
 use bootstrap::io_backend::{CoreEntry, IoBackend};
 use bootstrap::resources::{Dirs, Resources};
 use control::{ControlCommand, Event};
@@ -352,6 +354,8 @@ impl Node<'_> {
     ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, PlainError> {
         let (config, cores) = (self.config, self.resources.cores);
         let subscriber_tls = tls::for_subscriber(config)?;
+        let file_system_bytes = file_system::total_bytes(&self.dirs.data).unwrap_or(u64::MAX);
+        let queue_limit_bytes = queue_limit_bytes(config.subscriber.durable_queue_size.0, file_system_bytes);
         let reserves = Reserves::create(&self.dirs.data, &self.dirs.meta, cores, |dir, error| {
             let dir = dir.display();
             tracing::warn!(%dir, %error, "failed to reserve disk space; deletes may fail on a full disk");
@@ -382,6 +386,7 @@ impl Node<'_> {
                 sockets,
                 certificates: shared.certificates.clone(),
                 subscriber_tls: subscriber_tls.clone(),
+                queue_limit_bytes,
                 rpc_auth: shared.rpc_auth.clone(),
                 meta_rpc_channel: shared.meta_rpc_channel.clone(),
                 descriptor: shared.descriptor.clone(),

@@ -17,6 +17,7 @@ use super::inputs::ListenerStats;
 use super::process::recent_logs::RecentWarnings;
 use super::services::Services;
 use crate::cluster::{Nodes, Peers, schema_lease};
+use crate::cores::outbox::DestinationStatus;
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
@@ -27,6 +28,7 @@ use crate::http::{Http, log_queue};
 use crate::service::continuous_query::{Request, RunRequest};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::Subscriber;
+use crate::service::subscriber::durable::DurableSubscriptions;
 use crate::stats::history::History;
 
 /// This core's services, for use by requests from other cores. Most fields are set only after the core's
@@ -42,6 +44,7 @@ pub(crate) struct ServiceRegistry {
     /// Set on core 0 if continuous queries are enabled.
     pub continuous_queries: OnceCell<flume::Sender<Request>>,
     pub subscriber: OnceCell<Subscriber>,
+    pub durable_subscriptions: OnceCell<Rc<DurableSubscriptions<SystemDisk>>>,
     /// Statistics of the UDP, Graphite, OpenTSDB and collectd listeners.
     pub listeners: ListenerStats,
     /// Recent samples of the node's metrics. Used only on core 0.
@@ -68,6 +71,9 @@ impl NodeServices for ServiceRegistry {
         stats.counters.listener_losses = self.listeners.errors.losses();
         if let Some(subscriber) = self.subscriber.get() {
             subscriber.add_gauges(&mut stats.counters);
+        }
+        if let Some(durable) = self.durable_subscriptions.get() {
+            durable.add_gauges(&mut stats.counters);
         }
         if let Some(pool) = self.rpc_pool.get() {
             (stats.rpc_pool_used, stats.rpc_pool_limit) = (pool.used(), pool.limit());
@@ -149,6 +155,7 @@ impl NodeServices for ServiceRegistry {
     fn tagged_stats(&self) -> Vec<TaggedStats> {
         let mut stats = self.listeners.statistics();
         stats.extend(self.subscriber.get().into_iter().flat_map(Subscriber::statistics));
+        stats.extend(self.durable_subscriptions.get().into_iter().flat_map(|durable| durable.statistics()));
         stats.extend(
             self.services.get().into_iter().flat_map(|services| services.writer.backend().statistics()),
         );
@@ -161,6 +168,10 @@ impl NodeServices for ServiceRegistry {
 
     fn user_usage(&self) -> Vec<(String, UserUsage)> {
         self.services.get().map_or_else(Vec::new, |services| services.executor.usage().list())
+    }
+
+    fn subscription_backlogs(&self) -> Vec<DestinationStatus> {
+        self.durable_subscriptions.get().map_or_else(Vec::new, |durable| durable.backlogs())
     }
 
     fn history(&self, since_ms: i64) -> NodeHistory {
@@ -204,6 +215,9 @@ impl NodeServices for ServiceRegistry {
         services.writer.late_tracker.resolve_missing_sources(&services.cores.view().current());
         if let Some(subscriber) = self.subscriber.get() {
             subscriber.sync_with_metadata(&services.cores.view().current());
+        }
+        if let Some(durable) = self.durable_subscriptions.get() {
+            durable.sync_with_metadata();
         }
     }
 

@@ -115,24 +115,31 @@ impl Services {
         }
     }
 
-    /// Starts forwarding this core's writes to subscriptions. Returns `None` if they are disabled.
-    pub(crate) fn start_subscriber(&self, tls: Option<Arc<rustls::ClientConfig>>) -> Option<Subscriber> {
+    /// Returns `None` if the subscriber is disabled.
+    pub(crate) fn subscriber_settings(
+        &self,
+        tls: Option<Arc<rustls::ClientConfig>>,
+    ) -> Option<subscriber::Settings> {
         let section = &self.config.subscriber;
         if !section.enabled {
             return None;
         }
         let per_core_share = |total: u64| (total as usize).div_ceil(self.cores.count()).max(1);
-        let settings = subscriber::Settings {
+        Some(subscriber::Settings {
             timeout: section.http_timeout.std(),
             concurrency: per_core_share(section.write_concurrency),
             queue_capacity: per_core_share(section.write_buffer_size),
             queued_bytes_max: self.cores.memory().subscriptions,
             connector: Rc::new(SocketConnector),
             tls,
-        };
+        })
+    }
+
+    /// Starts forwarding this core's writes to plain subscriptions.
+    pub(crate) fn start_subscriber(&self, settings: subscriber::Settings) -> Subscriber {
         let subscriber = Subscriber::new(self.cores.clone(), Rc::clone(&self.writer), settings);
         subscriber.sync_with_metadata(&self.cores.view().current());
-        Some(subscriber)
+        subscriber
     }
 
     /// Runs continuous queries while this node is the leader, so that each interval is computed once.

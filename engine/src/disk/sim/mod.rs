@@ -149,7 +149,7 @@ impl SimDisk {
     }
 
     /// Makes `count` consecutive reads fail with EIO, after skipping `after` reads.
-    pub(crate) fn fail_reads(&self, after: u64, count: u64) {
+    pub fn fail_reads(&self, after: u64, count: u64) {
         let mut state = self.state.borrow_mut();
         let first = state.reads + after;
         state.fail_reads_at = first..first + count;

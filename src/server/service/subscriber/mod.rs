@@ -5,6 +5,8 @@
 //! whose entries go to the destinations in turn, with failover. Queues are bounded by request count and by
 //! bytes. Writes never wait for a subscriber. [`sender`] empties a queue, [`schedule`] decides on retries and
 //! order, and [`drops`] accounts for every point that is not delivered.
+//!
+//! That describes plain subscriptions. [`durable`] ones have their queues on disk.
 
 mod destination;
 mod drops;

@@ -12,6 +12,7 @@ use tidemark_engine::journal::{Journal, JournalOptions, Replay, ReplayReport, Re
 use tidemark_engine::{Error, Result};
 
 use super::cache::Cache;
+use super::directory::RECORDS;
 use super::record::{Position, QueueRecord};
 use super::resources::Resources;
 
@@ -58,7 +59,7 @@ impl<D: Disk> Files<D> {
             prefetch_segments: 0,
             is_preallocated: false,
         };
-        Replay::open(self.disk.clone(), &format!("{}/queue", self.dir), options).await
+        Replay::open(self.disk.clone(), &format!("{}/{RECORDS}", self.dir), options).await
     }
 
     /// Opens the journal, whose end is at least `saved_end`. Reads only as many of the last segments as it

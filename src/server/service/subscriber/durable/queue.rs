@@ -20,6 +20,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_memory::Reservation;
 
 use super::cache::Cache;
+use super::directory::STATE;
 use super::files::{Files, Opened};
 use super::ledger::Ledger;
 use super::record::QueueRecord;
@@ -56,7 +57,7 @@ pub(super) struct Queue<D: Disk> {
 impl<D: Disk> Queue<D> {
     /// Opens or creates a queue. `on_drop` is called with the points that are dropped or rejected.
     pub(super) async fn open(files: Rc<Files<D>>, on_drop: Rc<dyn Fn(u64, DropCause)>) -> Result<Self> {
-        let saved_state = SavedState::open(files.disk.clone(), format!("{}/state", files.dir)).await?;
+        let saved_state = SavedState::open(files.disk.clone(), format!("{}/{STATE}", files.dir)).await?;
         let saved_end = saved_state.get().unwrap_or_default().end;
         let Opened { journal, end, last_record } = files.open(saved_end).await?;
         let mut state = match saved_state.get() {

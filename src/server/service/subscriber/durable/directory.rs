@@ -1,0 +1,61 @@
+//! The directories of the queues, and the evidence on which one is deleted.
+
+use tidemark_engine::Result;
+use tidemark_engine::disk::{Disk, remove_engine_files};
+use tidemark_engine::journal::remove_journal;
+use tidemark_meta::{ClusterMeta, SubscriptionId};
+
+use crate::cores::outbox::QueueId;
+
+const DIR: &str = "subscriptions";
+
+/// The journals in a queue's directory.
+pub(super) const RECORDS: &str = "queue";
+pub(super) const STATE: &str = "state";
+
+/// What the metadata says about a queue on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Current,
+    /// The metadata has yet to reach the subscription's creation.
+    Unknown,
+    /// A recovery has undone the creation. Nobody has dropped the subscription.
+    Undone,
+    Dropped,
+}
+
+pub(super) fn standing(meta: &ClusterMeta, id: SubscriptionId) -> Standing {
+    if meta.durable_subscription(id).is_some() {
+        Standing::Current
+    } else if meta.index < id.0 {
+        Standing::Unknown
+    } else if meta.recoveries.iter().any(|recovery| recovery.last_entry.1 < id.0 && id.0 <= recovery.index) {
+        Standing::Undone
+    } else {
+        Standing::Dropped
+    }
+}
+
+pub(super) fn path(id: QueueId) -> String {
+    format!("{DIR}/{}-{}", id.subscription, id.destination)
+}
+
+/// Returns the queues on disk. Other entries are ignored.
+pub(super) async fn list<D: Disk>(disk: &D) -> Result<Vec<QueueId>> {
+    let parse = |name: &str| {
+        let (subscription, destination) = name.split_once('-')?;
+        let subscription = SubscriptionId(subscription.parse().ok()?);
+        let id = QueueId { subscription, destination: destination.parse().ok()? };
+        (path(id) == format!("{DIR}/{name}")).then_some(id)
+    };
+    let entries = disk.list(DIR).await?;
+    Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| parse(&entry.name)).collect())
+}
+
+/// Removes a closed queue. Foreign files are left in place.
+pub(super) async fn remove<D: Disk>(disk: &D, id: QueueId) -> Result<()> {
+    for journal in [RECORDS, STATE] {
+        remove_journal(disk, &format!("{}/{journal}", path(id))).await?;
+    }
+    remove_engine_files(disk, &path(id), |_| false).await.map(drop)
+}
