@@ -7,7 +7,7 @@ use std::fmt::{Display, Formatter, Result, Write};
 
 use super::ast::*;
 use super::duration::{SECOND, format_duration, format_duration_go, in_largest_unit};
-use super::redact::redact_url;
+use super::redact::redact_destination;
 use super::scanner::{is_name_char, is_name_start};
 use super::token::Token;
 
@@ -166,7 +166,14 @@ impl Display for Statement {
                     quote_ident(&create.retention_policy),
                     create.mode.name()
                 )?;
-                write_list(f, create.destinations.iter().map(|url| quote_string(&redact_url(url))))
+                write_list(f, create.destinations.iter().map(|url| quote_string(&redact_destination(url))))?;
+                f.write_str(if create.is_durable { " DURABLE" } else { "" })
+            }
+            Self::AlterSubscription(alter) => {
+                let [name, database, policy] =
+                    [&alter.name, &alter.database, &alter.retention_policy].map(|name| quote_ident(name));
+                write!(f, "ALTER SUBSCRIPTION {name} ON {database}.{policy} DESTINATIONS ALL ")?;
+                write_list(f, alter.destinations.iter().map(|url| quote_string(&redact_destination(url))))
             }
             Self::DropSubscription { name, database, retention_policy } => {
                 let [name, database, policy] =
@@ -256,6 +263,7 @@ impl Display for Statement {
             Self::ShowUserUsage => f.write_str("SHOW USER USAGE"),
             Self::ShowContinuousQueries => f.write_str("SHOW CONTINUOUS QUERIES"),
             Self::ShowSubscriptions => f.write_str("SHOW SUBSCRIPTIONS"),
+            Self::ShowSubscriptionBacklog => f.write_str("SHOW SUBSCRIPTION BACKLOG"),
             Self::ShowShards => f.write_str("SHOW SHARDS"),
             Self::ShowShardGroups => f.write_str("SHOW SHARD GROUPS"),
             Self::ShowReplication => f.write_str("SHOW REPLICATION"),

@@ -53,8 +53,9 @@ pub fn fuzz(text: &str) {
         // Statements with redacted passwords cannot round-trip.
         let is_redacted = match statement {
             Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
-            Statement::CreateSubscription(create) => {
-                create.destinations.iter().any(|url| redact_url(url) != *url)
+            Statement::CreateSubscription(ast::CreateSubscription { destinations, .. })
+            | Statement::AlterSubscription(ast::AlterSubscription { destinations, .. }) => {
+                destinations.iter().any(|url| redact_destination(url) != *url)
             }
             _ => false,
         };

@@ -251,13 +251,20 @@ fn all_url_secrets(text: &str) -> Vec<Range<usize>> {
 
 /// Finds the secrets in subscription destinations, whose URLs may have no scheme.
 fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
-    let (mut secrets, mut in_destinations) = (Vec::new(), false);
+    let (mut secrets, mut in_destinations, mut is_malformed) = (Vec::new(), false, false);
     for Span { range, kind } in spans {
         match kind {
             SpanKind::Keyword => in_destinations |= &lower[range.clone()] == "destinations",
             SpanKind::Semicolon => in_destinations = false,
             SpanKind::String | SpanKind::QuotedName if in_destinations => {
-                secrets.extend(url_secrets(lower, range.start + 1..range.end - 1));
+                secrets.extend(destination_url_secrets(lower, range.start + 1..range.end - 1));
+            }
+            // The end of a URL that lacks a quote is unknown.
+            SpanKind::Bad | SpanKind::Operator
+                if in_destinations && !is_malformed && &lower[range.clone()] != "," =>
+            {
+                is_malformed = true;
+                secrets.extend(destination_url_secrets(lower, range.start..lower.len()));
             }
             _ => {}
         }
@@ -319,7 +326,7 @@ fn is_recognized(first: &str, second: &str) -> bool {
         "create" => {
             ["continuous", "database", "retention", "subscription", "token", "user"].contains(&second)
         }
-        "alter" => second == "retention",
+        "alter" => ["retention", "subscription"].contains(&second),
         "grant" => false,
         _ => STATEMENT_KEYWORDS.contains(&first) || first == "insert" || first.starts_with('\\'),
     }
@@ -450,6 +457,10 @@ mod tests {
             (&format!("{create} \"http://me:"), "x", "@h:2\""),
             (&format!("{create} 'http://h:2?u=me&p="), "x", "'"),
             (&format!("{create} 'http://me:"), "12/x", "@h'"),
+            (&format!("{create} 'https://"), "ab/cd==", "@h' DURABLE"),
+            (&format!("{create} 'https://"), "ab/cd==", "@h"),
+            (&format!("{create} https://"), "ab/cd==", "@h"),
+            ("ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://h?db=d&sig=", "x", "'"),
             ("CREATE USER a WITH ", "\"x\"", ""),
             ("SET PASSWD FOR \"a\" = ", "\"x\"", ""),
             ("connect https://me:", "x", "@h:8086 now"),
@@ -516,6 +527,20 @@ mod tests {
     }
 
     #[test]
+    fn destination_shows_only_what_is_known_to_be_harmless() {
+        for (url, expected) in [
+            ("https://h/api/v2/write?org=o&bucket=b", "https://h/api/v2/write?org=o&bucket=b"),
+            ("https://me:x@h?db=d&rp=r", "https://me:*@h?db=d&rp=r"),
+            ("https://ab/cd==@h:1", "https://*@h:1"),
+            ("https://ab/c:d@h", "https://*@h"),
+            ("https://h?api_key=x&db=d&auth=y=&z", "https://h?api_key=*&db=d&auth=*&*"),
+            ("https://h?key=x@y", "https://*"),
+        ] {
+            assert_eq!(redact_destination(url), expected.replace('*', REDACTED));
+        }
+    }
+
+    #[test]
     fn tokens_are_redacted_anywhere() {
         let secret = format!("{TOKEN_PREFIX}{}", "0a".repeat(TOKEN_DIGITS / 2));
         assert!(is_token_secret(&secret) && !is_token_secret(&secret[..30]) && !is_token_secret(""));
@@ -539,6 +564,7 @@ mod tests {
         ) {
             redact_passwords(&text);
             redact_url(&text);
+            redact_destination(&text);
             if let Err(error) = crate::parse_statement(&text) {
                 redact_query(&text, error.valid_bytes());
             }

@@ -91,6 +91,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         AlterRetentionPolicy(alter) => Some(&alter.database),
         CreateContinuousQuery(create) => Some(&create.database),
         CreateSubscription(create) => Some(&create.database),
+        AlterSubscription(alter) => Some(&alter.database),
         DropDatabase { name: database }
         | RenameDatabase { name: database, .. }
         | SetSeriesLimit { database, .. }
@@ -126,6 +127,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | ShowDatabases
         | ShowContinuousQueries
         | ShowSubscriptions
+        | ShowSubscriptionBacklog
         | ShowShards
         | ShowShardGroups
         | ShowServers

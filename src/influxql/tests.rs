@@ -122,6 +122,37 @@ fn invalid_statements_for_tokens_limits_and_usage_are_refused() {
     }
 }
 
+#[test]
+fn statements_for_durable_subscriptions_round_trip_without_secrets() {
+    let display = |text: &str| parse_statement(text).unwrap().to_string();
+    for text in [
+        "SHOW SUBSCRIPTION BACKLOG",
+        "CREATE SUBSCRIPTION durable ON backlog.r DESTINATIONS ALL 'http://a', 'http://b?db=d' DURABLE",
+        "ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://a', 'http://b'",
+    ] {
+        assert_eq!(display(&text.to_lowercase()), text);
+    }
+    for (verb, end) in [("CREATE", " DURABLE"), ("ALTER", "")] {
+        let start = format!("{verb} SUBSCRIPTION s ON d.r DESTINATIONS ALL");
+        assert_eq!(
+            display(&format!("{start} 'http://a/b@h?key=c' DURABLE")),
+            format!("{start} 'http://[REDACTED]@h?key=[REDACTED]'{end}")
+        );
+    }
+}
+
+#[test]
+fn invalid_statements_for_durable_subscriptions_are_refused() {
+    for (text, expected) in [
+        ("CREATE SUBSCRIPTION s ON d.r DESTINATIONS ANY 'a' DURABLE", "a durable subscription needs"),
+        ("ALTER SUBSCRIPTION s ON d.r DESTINATIONS ANY 'a'", "found ANY, expected ALL"),
+        ("ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'a' 'b/c@h'", "found [REDACTED], expected ;"),
+        ("SHOW SUBSCRIPTION", "found SUBSCRIPTION, expected CONTINUOUS"),
+    ] {
+        assert!(error(text).starts_with(expected), "{text}: {}", error(text));
+    }
+}
+
 /// Recorded from influxd 1.6.7, for inputs that the conformance data does not cover.
 #[test]
 fn parse_errors_match_influxdb() {

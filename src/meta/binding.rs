@@ -119,6 +119,8 @@ impl Command {
             | Self::AlterRetentionPolicy { database, name, .. }
             | Self::AlterPolicyWithLimits { database, name, .. }
             | Self::CreateSubscription { database, retention_policy: name, .. }
+            | Self::CreateDurableSubscription { database, retention_policy: name, .. }
+            | Self::AlterSubscription { database, retention_policy: name, .. }
             | Self::DropSubscription { database, retention_policy: name, .. } => (database, Some(name)),
             _ => return None,
         };

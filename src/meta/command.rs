@@ -338,6 +338,21 @@ pub enum Command {
         mode: SubscriptionMode,
         destinations: Vec<String>,
     },
+    /// The subscription's id is the index of this command.
+    CreateDurableSubscription {
+        database: String,
+        retention_policy: String,
+        name: String,
+        destinations: Vec<String>,
+    },
+    /// Replaces the URLs of a durable subscription with as many others.
+    AlterSubscription {
+        database: String,
+        retention_policy: String,
+        name: String,
+        destinations: Vec<String>,
+    },
+    /// Drops a subscription of either kind.
     DropSubscription {
         database: String,
         retention_policy: String,
@@ -468,8 +483,9 @@ impl Command {
             87 | 88 => Feature::Tokens.level(),
             89 => Feature::AppendGrants.level(),
             90 | 91 => Feature::SeriesLimits.level(),
+            92 | 93 => Feature::DurableSubscriptions.level(),
             // The safe default for a command that has no line above yet.
-            92.. => FEATURE_LEVEL,
+            94.. => FEATURE_LEVEL,
         };
         let of_arguments = match self {
             Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
@@ -591,7 +607,7 @@ mod tests {
                 74..=79 => 4,
                 80..=85 => 5,
                 86 => continue,
-                87..=91 => 6,
+                87..=93 => 6,
                 _ => {
                     assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
                     continue;

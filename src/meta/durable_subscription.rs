@@ -46,6 +46,14 @@ impl ClusterMeta {
     ) -> Option<(&DatabaseInfo, &RetentionPolicyInfo, &DurableSubscription)> {
         self.durable_subscriptions().find(|(_, _, subscription)| subscription.id == id)
     }
+
+    /// Names a durable subscription in a message, as in "up of plant.autogen".
+    pub fn subscription_name(&self, id: SubscriptionId) -> String {
+        self.durable_subscription(id).map_or_else(
+            || id.to_string(),
+            |(database, policy, it)| format!("{} of {}.{}", it.name, database.name, policy.name),
+        )
+    }
 }
 
 impl RetentionPolicyInfo {

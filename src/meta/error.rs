@@ -4,7 +4,7 @@ use std::fmt;
 
 use tidemark_engine::data::{NodeId, ShardId};
 
-use super::admin::node_name;
+use super::admin::{counted, node_name};
 use super::data::{ClusterMeta, NODES_MAX};
 use super::users::{TOKEN_NAME_BYTES_MAX, TOKENS_MAX};
 
@@ -42,6 +42,9 @@ pub enum MetaError {
     },
     SubscriptionExists,
     SubscriptionNotFound,
+    SubscriptionNotDurable,
+    /// Has the number of destinations that the subscription must keep.
+    DestinationCountChanged(usize),
     NodeNotFound,
     LossNotFound(u64),
     /// The report is about a lost data directory, and the node has yet to copy some of its shards.
@@ -137,6 +140,14 @@ impl MetaError {
             }
             Self::SubscriptionExists => f.write_str("subscription already exists"),
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
+            Self::SubscriptionNotDurable => {
+                f.write_str("only a durable subscription can be altered; drop this one and create it again")
+            }
+            Self::DestinationCountChanged(count) => write!(
+                f,
+                "the subscription has {}, and ALTER needs a URL for each; create another one to add more",
+                counted(*count as u64, "destination")
+            ),
             Self::NodeNotFound => f.write_str("node not found"),
             Self::LossNotFound(id) => write!(f, "loss report not found: {id}"),
             Self::LossBeingRepaired { id, .. } => write!(

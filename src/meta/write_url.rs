@@ -15,6 +15,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use tidemark_influxql::{REDACTED, is_public_destination_parameter, redact_tokens};
 use tidemark_runtime::PlainError;
 
+use crate::DurableSubscription;
+
 /// Common servers and proxies accept a request line or a header of this length.
 const URL_BYTES_MAX: usize = 8 << 10;
 
@@ -57,6 +59,16 @@ impl Endpoint {
 }
 
 impl WriteUrl {
+    /// Parses the destinations of one subscription. An error names the URL by its position.
+    pub fn parse_all(urls: &[String]) -> Result<Vec<Self>, PlainError> {
+        let max = DurableSubscription::DESTINATIONS_MAX;
+        if !(1..=max).contains(&urls.len()) {
+            return Err(format!("a durable subscription must have 1 to {max} destinations").into());
+        }
+        let invalid = |at: usize, error| PlainError::new(format!("invalid destination {}: {error}", at + 1));
+        urls.iter().enumerate().map(|(at, url)| Self::parse(url).map_err(|it| invalid(at, it))).collect()
+    }
+
     pub fn parse(url: &str) -> Result<Self, PlainError> {
         if url.len() > URL_BYTES_MAX {
             return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes").into());

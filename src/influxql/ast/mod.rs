@@ -84,6 +84,7 @@ pub enum Statement {
         database: String,
     },
     CreateSubscription(CreateSubscription),
+    AlterSubscription(AlterSubscription),
     DropSubscription {
         name: String,
         database: String,
@@ -155,6 +156,7 @@ pub enum Statement {
 
     ShowContinuousQueries,
     ShowSubscriptions,
+    ShowSubscriptionBacklog,
     ShowShards,
     ShowShardGroups,
     ShowServers,
@@ -502,6 +504,17 @@ pub struct CreateSubscription {
     pub database: String,
     pub retention_policy: String,
     pub mode: SubscriptionMode,
+    pub destinations: Vec<String>,
+    /// If set, the mode is `All`.
+    pub is_durable: bool,
+}
+
+/// Replaces the URLs of a durable subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AlterSubscription {
+    pub name: String,
+    pub database: String,
+    pub retention_policy: String,
     pub destinations: Vec<String>,
 }
 

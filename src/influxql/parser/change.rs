@@ -338,13 +338,27 @@ impl Parser<'_> {
             _ => return Err(ParseError::expected(&lexeme, &["ALL", "ANY"])),
         };
         let destinations = self.comma_separated(Self::parse_string)?;
+        let is_durable = self.consume_word("durable");
+        if is_durable && mode == SubscriptionMode::Any {
+            return Err(ParseError::at(lexeme.position, "a durable subscription needs DESTINATIONS ALL"));
+        }
         Ok(Statement::CreateSubscription(CreateSubscription {
             name,
             database,
             retention_policy,
             mode,
             destinations,
+            is_durable,
         }))
+    }
+
+    pub(super) fn parse_alter_subscription(&mut self) -> Result<Statement> {
+        let (name, database, retention_policy) = self.parse_subscription_name()?;
+        self.expect_all(&[Token::Destinations, Token::All])?;
+        let destinations = self.comma_separated(Self::parse_string)?;
+        // Only a durable subscription can be altered, so the word is optional.
+        self.consume_word("durable");
+        Ok(Statement::AlterSubscription(AlterSubscription { name, database, retention_policy, destinations }))
     }
 
     /// Parses `name ON db.rp`.

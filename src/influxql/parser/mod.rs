@@ -452,6 +452,7 @@ impl<'a> Parser<'a> {
             Token::Grant => self.parse_grant(),
             Token::Revoke => self.parse_revoke(),
             Token::Alter if self.consume_if(Token::Database) => self.parse_alter_database(),
+            Token::Alter if self.consume_if(Token::Subscription) => self.parse_alter_subscription(),
             Token::Alter => {
                 self.expect_all(&[Token::Retention, Token::Policy])?;
                 self.parse_alter_retention_policy()

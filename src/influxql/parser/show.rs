@@ -44,6 +44,7 @@ impl Parser<'_> {
             Token::Replication => Ok(Statement::ShowReplication),
             Token::Shards => Ok(Statement::ShowShards),
             Token::Stats => Ok(Statement::ShowStats { module: self.parse_module()? }),
+            Token::Subscription if self.consume_word("backlog") => Ok(Statement::ShowSubscriptionBacklog),
             Token::Subscriptions => Ok(Statement::ShowSubscriptions),
             Token::Tag => {
                 let next = self.next();

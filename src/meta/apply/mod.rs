@@ -16,6 +16,7 @@ pub mod rebalance;
 pub(crate) mod recover;
 mod removals;
 mod rename;
+mod subscriptions;
 mod type_resets;
 mod users;
 mod write_limits;
@@ -235,23 +236,18 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::RecordContinuousQueryRuns { runs } => continuous_queries::record_runs(meta, runs.iter()),
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
-            let policy = policy_mut(meta, database, retention_policy)?;
-            if policy.subscriptions.iter().any(|existing| existing.name == *name) {
-                return Err(MetaError::SubscriptionExists);
-            }
-            policy.subscriptions.push(SubscriptionInfo {
-                name: name.clone(),
-                mode: *mode,
-                destinations: destinations.clone(),
-            });
+            let info =
+                SubscriptionInfo { name: name.clone(), mode: *mode, destinations: destinations.clone() };
+            subscriptions::policy_without(meta, database, retention_policy, name)?.subscriptions.push(info);
+        }
+        Command::CreateDurableSubscription { database, retention_policy, name, destinations } => {
+            subscriptions::create_durable(meta, database, retention_policy, name, destinations)?
+        }
+        Command::AlterSubscription { database, retention_policy, name, destinations } => {
+            subscriptions::alter(policy_mut(meta, database, retention_policy)?, name, destinations)?
         }
         Command::DropSubscription { database, retention_policy, name } => {
-            let policy = policy_mut(meta, database, retention_policy)?;
-            let before = policy.subscriptions.len();
-            policy.subscriptions.retain(|existing| existing.name != *name);
-            if policy.subscriptions.len() == before {
-                return Err(MetaError::SubscriptionNotFound);
-            }
+            subscriptions::remove(policy_mut(meta, database, retention_policy)?, name)?
         }
         Command::StartDelete { coordinator, .. } | Command::StartNamedDelete { coordinator, .. }
             if meta.has_removed(*coordinator) =>

@@ -18,6 +18,7 @@ use tidemark_engine::data::ShardGroupId;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 
 use crate::data::{ClusterMeta, DatabaseInfo};
+use crate::durable_subscription::{DurableSubscription, SubscriptionId};
 use crate::feature::Feature;
 use crate::series_limit::{SeriesLimit, Stop};
 use crate::users::{Grant, Privilege, TokenHash, TokenInfo, UserInfo};
@@ -32,6 +33,8 @@ pub(super) struct TaggedFields {
     append_grants: Vec<AppendGrant>,
     #[prost(message, repeated, tag = "3")]
     series_limits: Vec<DatabaseLimit>,
+    #[prost(message, repeated, tag = "4")]
+    subscriptions: Vec<PolicySubscription>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -87,26 +90,40 @@ struct StoppedMeasurement {
     groups_until: i64,
 }
 
+#[derive(Clone, PartialEq, Message)]
+struct PolicySubscription {
+    #[prost(uint64, tag = "1")]
+    policy: u64,
+    #[prost(uint64, tag = "2")]
+    id: u64,
+    #[prost(string, tag = "3")]
+    name: String,
+    #[prost(string, repeated, tag = "4")]
+    destinations: Vec<String>,
+}
+
 impl Fields for TaggedFields {
     fn of(meta: &ClusterMeta, level: u32) -> Self {
         let knows = |feature: Feature| level >= feature.level();
         let users = |feature| meta.users.iter().filter(move |_| knows(feature));
         let databases = meta.databases.iter().filter(|_| knows(Feature::SeriesLimits));
+        let subscriptions = PolicySubscription::all_of(meta).filter(|_| knows(Feature::DurableSubscriptions));
         Self {
             tokens: users(Feature::Tokens).filter_map(|user| UserTokens::of(user)).collect(),
             append_grants: users(Feature::AppendGrants).flat_map(|user| AppendGrant::all_of(user)).collect(),
             series_limits: databases.filter_map(|database| DatabaseLimit::of(database)).collect(),
+            subscriptions: subscriptions.collect(),
         }
     }
 
     fn into_restorable(self) -> Self {
-        let Self { tokens, append_grants, mut series_limits } = self;
+        let Self { tokens, append_grants, mut series_limits, subscriptions } = self;
         series_limits.iter_mut().for_each(|limit| limit.stops.clear());
-        Self { tokens, append_grants, series_limits }
+        Self { tokens, append_grants, series_limits, subscriptions }
     }
 
     fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
-        let Self { tokens, append_grants, series_limits } = self;
+        let Self { tokens, append_grants, series_limits, subscriptions } = self;
         let users = meta.users.edit().iter_mut().map(|user| (user.name.clone(), Arc::make_mut(user)));
         let (mut users, mut hashes) = (HashMap::<_, _>::from_iter(users), HashSet::new());
         for entry in tokens {
@@ -119,7 +136,8 @@ impl Fields for TaggedFields {
             grant.ok_or(Malformed("invalid APPEND grant"))?.is_append = true;
         }
         drop(users);
-        series_limits.into_iter().try_for_each(|limit| limit.add_to(meta))
+        series_limits.into_iter().try_for_each(|limit| limit.add_to(meta))?;
+        subscriptions.into_iter().try_for_each(|subscription| subscription.add_to(meta))
     }
 }
 
@@ -186,6 +204,26 @@ impl DatabaseLimit {
         });
         Arc::make_mut(database.ok_or(Malformed("invalid series limit"))?).series_limit =
             SeriesLimit { max: self.max, stops: stops.collect() };
+        Ok(())
+    }
+}
+
+impl PolicySubscription {
+    fn all_of(meta: &ClusterMeta) -> impl Iterator<Item = Self> {
+        meta.durable_subscriptions().map(|(_, policy, subscription)| {
+            let DurableSubscription { id, name, destinations } = subscription.clone();
+            Self { policy: policy.id.0, id: id.0, name, destinations }
+        })
+    }
+
+    fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        let Self { policy, id, name, destinations } = self;
+        let is_unique = meta.durable_subscription(SubscriptionId(id)).is_none();
+        let mut policies = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).retention_policies);
+        let policy =
+            policies.find(|it| it.id.0 == policy).filter(|it| is_unique && !it.has_subscription(&name));
+        let policy = Arc::make_mut(policy.ok_or(Malformed("invalid durable subscription"))?);
+        policy.durable_subscriptions.push(DurableSubscription { id: SubscriptionId(id), name, destinations });
         Ok(())
     }
 }

@@ -9,8 +9,8 @@ use tidemark_model::TimeRange;
 
 use super::*;
 use crate::{
-    CatchUp, ExistingResults, LossCause, LossReport, Losses, LostShard, Recovery, SeriesLimit, Stop,
-    Topology, WriteLimits,
+    CatchUp, DurableSubscription, ExistingResults, LossCause, LossReport, Losses, LostShard, Recovery,
+    SeriesLimit, Stop, SubscriptionId, Topology, WriteLimits,
 };
 
 /// [`full_meta`] in format 4. It must never change, because releases have written this format.
@@ -191,7 +191,8 @@ fn tools_of_level_4_get_nothing_of_level_5() {
     assert_eq!(read(0), meta);
 }
 
-/// Returns [`full_meta`] with a token, an `APPEND` grant, and a series limit that has stopped a measurement.
+/// Returns [`full_meta`] with a token, an `APPEND` grant, a series limit that has stopped a measurement, and
+/// a durable subscription.
 fn tagged_meta() -> ClusterMeta {
     let mut meta = full_meta();
     let user = Arc::make_mut(&mut meta.users.edit()[0]);
@@ -199,21 +200,26 @@ fn tagged_meta() -> ClusterMeta {
     (user.privileges, user.tokens) = (vec![Grant::append("db")], vec![Arc::new(token)]);
     let stop = Stop::new(b"m".to_vec(), Some(b"k".to_vec()), 9);
     Arc::make_mut(&mut meta.databases[0]).series_limit = SeriesLimit { max: 8, stops: vec![stop] };
+    let subscription =
+        DurableSubscription { id: SubscriptionId(9), name: "d".into(), destinations: vec!["a".into()] };
+    let policy = &mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0];
+    Arc::make_mut(policy).durable_subscriptions.push(subscription);
     meta
 }
 
 /// The tagged fields of [`tagged_meta`]. They must never change, because releases have written them.
-fn tagged_fields() -> [Vec<u8>; 3] {
+fn tagged_fields() -> [Vec<u8>; 4] {
     [
         [&[0x0a, 46, 0x0a, 1, b'u', 0x12, 41, 0x0a, 1, b't', 0x12, 32][..], &[7; 32], &[0x18, 1, 0x20, 0]]
             .concat(),
         vec![0x12, 7, 0x0a, 1, b'u', 0x12, 2, b'd', b'b'],
         vec![0x1a, 14, 0x08, 4, 0x10, 8, 0x1a, 8, 0x0a, 1, b'm', 0x12, 1, b'k', 0x18, 9],
+        vec![0x22, 10, 0x08, 5, 0x10, 9, 0x1a, 1, b'd', 0x22, 1, b'a'],
     ]
 }
 
 #[test]
-fn tokens_append_grants_and_series_limits_are_tagged_fields() {
+fn additions_of_level_6_are_tagged_fields() {
     let meta = tagged_meta();
     assert_eq!(encode_meta(&meta), format_5(&encode_format_4(&meta), &tagged_fields().concat()));
     assert_eq!(decode_meta(&encode_meta(&meta)).as_ref(), Ok(&meta));
@@ -221,10 +227,14 @@ fn tokens_append_grants_and_series_limits_are_tagged_fields() {
     let backup = decode_meta(&encode_backup_meta(&meta)).unwrap();
     assert_eq!(backup.users, meta.users);
     assert_eq!(backup.databases[0].series_limit, SeriesLimit { max: 8, stops: Vec::new() });
+    let subscriptions =
+        |meta: &ClusterMeta| Vec::from_iter(meta.durable_subscriptions().map(|it| it.2.clone()));
+    assert_eq!(subscriptions(&backup), subscriptions(&meta));
 
     assert_eq!(encode_meta_for(&meta, 5, 5), encode_meta_for(&meta, 4, 5));
     let earlier = decode_meta(&encode_meta_for(&meta, 4, 5)).unwrap();
     assert_eq!(earlier.users[0].privileges, [Grant::new("db", Privilege::None)]);
+    assert_eq!(earlier.databases[0].retention_policies, full_meta().databases[0].retention_policies);
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub fn encode_meta_for(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
     encode_for::<TaggedFields>(meta, format, level)
 }
 
-/// Returns whether [`encode_meta_for`] leaves out tokens, `APPEND` grants or series limits.
+/// Returns whether [`encode_meta_for`] leaves out any tagged field, such as tokens or series limits.
 pub fn omits_tagged_fields(meta: &ClusterMeta, format: u32, level: u32) -> bool {
     let level = if format < FORMAT_WITH_TAGS.into() { 0 } else { level };
     level < FEATURE_LEVEL && TaggedFields::of(meta, level) != TaggedFields::of(meta, FEATURE_LEVEL)
@@ -430,6 +430,8 @@ binary_command! {
     89 => SetAppend { user, database, is_granted },
     90 => SetSeriesLimit { database, max },
     91 => SetSeriesStops { database, max, stops },
+    92 => CreateDurableSubscription { database, retention_policy, name, destinations },
+    93 => AlterSubscription { database, retention_policy, name, destinations },
 }
 
 #[cfg(test)]

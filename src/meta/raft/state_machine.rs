@@ -89,6 +89,10 @@ impl StateMachine {
             return None;
         }
         let mut next = ClusterMeta::clone(&self.meta);
+        // Failed commands and empty entries leave a gap, which the commands of earlier levels must not see.
+        if proposal.command.feature_level() >= crate::Feature::DurableSubscriptions.level() {
+            next.index = index - 1;
+        }
         let outcome = apply(&mut next, &proposal.command);
         if outcome.is_ok() {
             next.index = index;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
+use tidemark_influxql::redact_destination;
 use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, Grant, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
@@ -138,7 +139,8 @@ pub async fn continuous_queries(
     Ok(())
 }
 
-/// Lists subscriptions by database, omitting databases that have none.
+/// Lists subscriptions by database, omitting databases that have none. Plain ones keep their secrets, because
+/// Kapacitor reads them back.
 pub async fn subscriptions(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     for database in &meta.databases {
         let mut rows = Vec::new();
@@ -155,6 +157,12 @@ pub async fn subscriptions(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Res
                     }),
                     Cell::List(destinations),
                 ]);
+            }
+            for subscription in &policy.durable_subscriptions {
+                let urls = subscription.destinations.iter().map(|url| redact_destination(url).into_bytes());
+                let [policy, name, mode] =
+                    [&*policy.name, &*subscription.name, "ALL DURABLE"].map(Cell::text);
+                rows.push(vec![policy, name, mode, Cell::List(urls.collect())]);
             }
         }
         if !rows.is_empty() {

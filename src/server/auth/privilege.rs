@@ -58,8 +58,10 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | ShowUsers
         | ShowGrants { .. }
         | CreateSubscription(_)
+        | AlterSubscription(_)
         | DropSubscription { .. }
         | ShowSubscriptions
+        | ShowSubscriptionBacklog
         | ShowShards
         | ShowShardGroups
         | ShowServers
@@ -292,6 +294,8 @@ mod tests {
             "DROP TOKEN t FOR u",
             "SHOW TOKENS FOR u",
             "SHOW USER USAGE",
+            "SHOW SUBSCRIPTION BACKLOG",
+            "ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://h'",
             "ALTER DATABASE db SERIES LIMIT 0",
             "SHOW SERIES LIMITS",
             "DROP FIELD f FROM m",

@@ -150,7 +150,8 @@ pub(super) fn describe_command(command: &Command) -> Change {
         }
         RestoreContinuousQueries { queries, .. } => format!("restore continuous queries: {}", queries.len()),
         RecordContinuousQueryRuns { .. } => "record the progress of continuous queries".to_owned(),
-        CreateSubscription { database, retention_policy, name, .. } => {
+        CreateSubscription { database, retention_policy, name, .. }
+        | CreateDurableSubscription { database, retention_policy, name, .. } => {
             format!("create subscription {name} on {database}.{retention_policy}")
         }
         RecordBackup { .. } => "record a backup".to_owned(),

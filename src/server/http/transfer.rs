@@ -34,7 +34,7 @@ use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_memory::Reservation;
 use tidemark_meta::codec::{FORMAT, UNKNOWN_COMMAND, decode_command, encode_meta_for, omits_tagged_fields};
-use tidemark_meta::{Command, Feature, MetaError, Users};
+use tidemark_meta::{Command, Feature, MetaError, Users, WriteUrl};
 use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
 
 use super::audit::describe_command;
@@ -180,8 +180,8 @@ impl Http {
         if is_partial && !is_probe && self.log_limiter.try_acquire("/move", self.cores.runtime().wall_ns()) {
             tracing::warn!(
                 address = %head.peer,
-                "an earlier tidemarkd has read the metadata, and its backups lack tokens, APPEND grants and \
-                 series limits; upgrade it"
+                "an earlier tidemarkd has read the metadata, and its backups lack tokens, APPEND grants, \
+                 series limits and durable subscriptions; upgrade it"
             );
         }
         Ok(bytes)
@@ -221,6 +221,9 @@ impl Http {
                         },
                     )?;
                 }
+            }
+            Command::CreateDurableSubscription { destinations, .. } => {
+                WriteUrl::parse_all(destinations).map_err(ApiError::bad_request)?;
             }
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }

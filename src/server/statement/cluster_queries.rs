@@ -17,6 +17,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::meta::{QuerySender, RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use crate::cluster::RpcMethod;
 use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
@@ -25,6 +26,11 @@ use crate::write::late_points;
 
 /// A node that does not respond within this time is omitted from the result and named in a warning.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a statement waits for every node to apply its command. A busy node may need several syncs.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before asking again, because a call to an unreachable node fails at once.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The body of an [`RpcMethod::Core`] RPC: a request about a node's queries or status.
 #[derive(Debug, PartialEq)]
@@ -44,6 +50,8 @@ pub(crate) enum NodeRequest {
     IsFenced,
     /// Returns a [`UsageReport`]. Needs [`Feature::UserUsage`].
     UserUsage,
+    /// Returns the state of the node's queues. Needs [`Feature::DurableSubscriptions`].
+    SubscriptionBacklogs,
 }
 
 binary_enum!(NodeRequest, "unknown node request", {
@@ -54,6 +62,7 @@ binary_enum!(NodeRequest, "unknown node request", {
     5 => ExchangeLate(request),
     6 => IsFenced,
     7 => UserUsage,
+    8 => SubscriptionBacklogs,
 });
 
 impl BinaryCodec for QueryInfo {
@@ -107,6 +116,7 @@ pub(crate) async fn serve(cores: &Cores, started_wall_ns: i64, body: &[u8]) -> O
     Some(match decode_prefix(body).ok()? {
         NodeRequest::List => encode(&local_queries(cores).await.ok().map(QueryList)),
         NodeRequest::UserUsage => encode(&UsageReport::local(cores, started_wall_ns).await.ok()),
+        NodeRequest::SubscriptionBacklogs => encode(&cores.subscription_backlogs().await.ok()),
         NodeRequest::Kill(id) => encode(&kill_local(cores, id).await.ok()),
         NodeRequest::ExchangeLate(request) => {
             encode(&late_points::exchange_on_all_cores(cores, &request).await)
@@ -223,6 +233,37 @@ impl ClusterQueries {
             }
         }
         Ok((total, warnings))
+    }
+
+    /// See [`Environment::subscription_backlogs`](super::Environment::subscription_backlogs).
+    pub(crate) async fn subscription_backlogs(&self, meta: &ClusterMeta) -> Vec<NodeBacklogs> {
+        // This also keeps the request from nodes of an earlier release.
+        if meta.durable_subscriptions().next().is_none() {
+            return Vec::new();
+        }
+        let requests = meta.nodes.iter().map(|node| node.id).map(async |node| {
+            if node.0 == self.cores.node() {
+                return (node, self.cores.subscription_backlogs().await.ok());
+            }
+            (node, self.call(node, NodeRequest::SubscriptionBacklogs).await)
+        });
+        join_all(requests.collect()).await
+    }
+
+    /// Returns the other nodes that did not confirm in time that they have applied `meta`.
+    pub(crate) async fn wait_for_members(&self, meta: &ClusterMeta) -> Vec<NodeId> {
+        let (Some(nodes), runtime) = (self.peers.nodes(), self.cores.runtime()) else { return Vec::new() };
+        let others = meta.nodes.iter().map(|node| node.id).filter(|node| node.0 != self.cores.node());
+        let requests = others.map(async |node| {
+            let confirmation = async {
+                let ask = || nodes.call(node, RpcMethod::WaitApplied, encode(&meta.index), CONFIRM_TIMEOUT);
+                while ask().await != Ok(encode(&true)) {
+                    runtime.sleep(CONFIRM_INTERVAL).await;
+                }
+            };
+            runtime.timeout(CONFIRM_TIMEOUT, confirmation).await.is_none().then_some(node)
+        });
+        join_all(requests.collect()).await.into_iter().flatten().collect()
     }
 
     pub(crate) async fn rejects(&self, meta: &ClusterMeta, database: &str) -> Result<Rejects> {

@@ -1,18 +1,16 @@
-//! DDL statements for databases, retention policies, continuous queries and subscriptions.
+//! DDL statements for databases, retention policies and continuous queries.
 //!
 //! A statement [binds](Command::bind) its names in the metadata in which it was authorized. That is the
 //! current one until the statement first waits.
 
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_influxql::ast::{
-    AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
-    Statement, SubscriptionMode, WriteLimitOptions,
+    AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, Statement,
+    WriteLimitOptions,
 };
-use tidemark_influxql::redact_url;
 use tidemark_meta::{
     ClusterMeta, Command, ContainerName, DropTarget, Feature, MetaError, Outcome, OwnerState, RenamePlan,
-    RetentionPolicyChange, RetentionPolicySpec, ShardOwner, SubscriptionMode as MetaSubscriptionMode,
-    WriteLimitsChange,
+    RetentionPolicyChange, RetentionPolicySpec, ShardOwner, WriteLimitsChange,
 };
 use tidemark_query::compile::Syntax;
 use tidemark_query::error::{QueryError, Result};
@@ -265,53 +263,5 @@ pub(crate) async fn drop_continuous_query(
     match propose_bound(environment, command).await {
         Ok(_) | Err(MetaError::DatabaseNotFound(_)) => Ok(()),
         Err(error) => Err(error.into()),
-    }
-}
-
-pub(crate) async fn create_subscription(
-    environment: &impl Environment,
-    create: &CreateSubscription,
-) -> Result<()> {
-    if let Some(url) = create.destinations.iter().find(|url| !is_subscription_url(url)) {
-        return Err(QueryError::statement(format!("invalid subscription URL: {}", redact_url(url))));
-    }
-    let mode = match create.mode {
-        SubscriptionMode::All => MetaSubscriptionMode::All,
-        SubscriptionMode::Any => MetaSubscriptionMode::Any,
-    };
-    let command = Command::CreateSubscription {
-        database: create.database.clone(),
-        retention_policy: create.retention_policy.clone(),
-        name: create.name.clone(),
-        mode,
-        destinations: create.destinations.clone(),
-    };
-    propose(environment, command).await
-}
-
-/// Returns whether `url` is an `http`, `https` or `udp` URL with a host and a port.
-fn is_subscription_url(url: &str) -> bool {
-    let Some((scheme, rest)) = url.split_once("://") else { return false };
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
-    let Some((host, port)) = address.rsplit_once(':') else { return false };
-    let bracketed = host.starts_with('[') && host.ends_with(']');
-    matches!(scheme.to_ascii_lowercase().as_str(), "http" | "https" | "udp")
-        && (bracketed || !host.contains(':'))
-        && port.parse::<u16>().is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subscription_urls_have_a_known_scheme_a_host_and_a_port() {
-        for url in ["udp://h:1", "http://x:2", "https://user:pw@h:8086/path", "http://[::1]:80"] {
-            assert!(is_subscription_url(url), "{url}");
-        }
-        for url in ["foo", "ftp://h:1", "udp://h", "http://x", "http://h:99999", "http://::1:x"] {
-            assert!(!is_subscription_url(url), "{url}");
-        }
     }
 }

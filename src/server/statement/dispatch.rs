@@ -12,7 +12,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Series};
 use tidemark_query::{DataSource, Reject, show};
 
-use super::{Environment, ddl, delete, token, user};
+use super::{Environment, ddl, delete, subscription, token, user};
 
 /// Per-request state for executing statements.
 #[derive(Debug, Clone)]
@@ -104,7 +104,8 @@ pub(crate) async fn execute(
         Statement::DropContinuousQuery { name, database } => {
             ddl::drop_continuous_query(environment, database, name).await
         }
-        Statement::CreateSubscription(create) => ddl::create_subscription(environment, create).await,
+        Statement::CreateSubscription(create) => subscription::create(environment, create, sink).await,
+        Statement::AlterSubscription(alter) => subscription::alter(environment, alter).await,
         Statement::DropSubscription { name, database, retention_policy } => {
             let command = Command::DropSubscription {
                 database: database.clone(),
@@ -151,7 +152,10 @@ pub(crate) async fn execute(
             ddl::propose_drop(environment, DropTarget::Shard { id: ShardId(*id), now: context.now }).await?;
             ddl::reassign_successor(environment, &meta, ShardId(*id)).await
         }
-        Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id), context.now).await,
+        Statement::DropServer { id } => {
+            subscription::check_removal(environment, NodeId(*id))?;
+            ddl::drop_server(environment, NodeId(*id), context.now).await
+        }
         Statement::DropLoss { id } => ddl::propose(environment, Command::AcknowledgeLoss { id: *id }).await,
 
         Statement::ShowMeasurements(statement) => {
@@ -186,6 +190,10 @@ pub(crate) async fn execute(
             show::meta::continuous_queries(&meta, |database| context.may_read(database), sink).await
         }
         Statement::ShowSubscriptions => show::meta::subscriptions(&meta, sink).await,
+        Statement::ShowSubscriptionBacklog => {
+            let backlogs = environment.subscription_backlogs().await;
+            subscription::show_backlog(&meta, &backlogs, context.now, sink).await
+        }
         Statement::ShowShards => show::meta::shards(&meta, sink).await,
         Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
         Statement::ShowReplication => {

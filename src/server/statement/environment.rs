@@ -10,6 +10,7 @@ use tidemark_query::result::Series;
 use tidemark_query::show::meta::ClusterStatus;
 
 use super::cluster_queries::{Rejects, RunningQueries};
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 
 /// The server operations that statements depend on.
@@ -40,6 +41,9 @@ pub(crate) trait Environment {
     /// dropped.
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()>;
 
+    /// Waits a few seconds for all nodes to apply this core's metadata. Returns those that did not confirm it.
+    async fn wait_for_members(&self) -> Vec<NodeId>;
+
     /// Returns whether a node is unreachable.
     fn is_down(&self, node: NodeId) -> bool;
 
@@ -57,6 +61,9 @@ pub(crate) trait Environment {
 
     /// Returns the usage of users on all nodes, and a warning for the nodes that it omits.
     async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)>;
+
+    /// Returns the queues of durable subscriptions on all nodes, or nothing if there are no such subscriptions.
+    async fn subscription_backlogs(&self) -> Vec<NodeBacklogs>;
 
     /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
     async fn rejects(&self, database: &str) -> Result<Rejects>;

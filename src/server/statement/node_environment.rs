@@ -14,6 +14,7 @@ use tidemark_query::show::meta::ClusterStatus;
 use super::Environment;
 use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use crate::auth::password;
 use crate::cluster::health::problems;
@@ -91,6 +92,10 @@ impl Environment for NodeEnvironment {
         self.deletes.run(target, name).await
     }
 
+    async fn wait_for_members(&self) -> Vec<NodeId> {
+        Box::pin(self.queries.wait_for_members(&self.meta())).await
+    }
+
     fn is_down(&self, node: NodeId) -> bool {
         self.queries.is_down(node)
     }
@@ -133,6 +138,10 @@ impl Environment for NodeEnvironment {
 
     async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)> {
         self.queries.user_usage(&self.meta(), self.started_wall_ns).await
+    }
+
+    async fn subscription_backlogs(&self) -> Vec<NodeBacklogs> {
+        Box::pin(self.queries.subscription_backlogs(&self.meta())).await
     }
 
     async fn rejects(&self, database: &str) -> Result<Rejects> {

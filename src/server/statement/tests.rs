@@ -14,6 +14,7 @@ use tidemark_query::show::fixture::{FakeSource, format_result};
 use tidemark_query::show::meta::{ClusterStatus, QuerySender, RunningNode, RunningQuery};
 
 use super::cluster_queries::{Rejects, RunningQueries};
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use super::*;
 
@@ -25,6 +26,7 @@ struct Server {
     /// Whether to simulate a node of a cluster.
     is_clustered: bool,
     lagging: Option<NodeId>,
+    down: Option<NodeId>,
     /// Statements of another client, which commit just before the next command.
     concurrent: RefCell<Vec<&'static str>>,
 }
@@ -37,6 +39,7 @@ impl Server {
             removed_shards: RefCell::default(),
             is_clustered: false,
             lagging: None,
+            down: None,
             concurrent: RefCell::default(),
         };
         let node = NodeInfo {
@@ -111,8 +114,16 @@ impl Environment for Server {
         Ok(())
     }
 
-    fn is_down(&self, _: NodeId) -> bool {
-        false
+    async fn wait_for_members(&self) -> Vec<NodeId> {
+        Vec::from_iter(self.lagging)
+    }
+
+    async fn subscription_backlogs(&self) -> Vec<NodeBacklogs> {
+        Vec::new()
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.down == Some(node)
     }
 
     async fn cluster_status(&self) -> ClusterStatus {
@@ -341,6 +352,66 @@ fn subscription_destinations_are_validated() {
 }
 
 #[test]
+fn durable_subscription_keeps_its_destinations_in_place() {
+    let create =
+        |name: &str, urls: &str| format!("CREATE SUBSCRIPTION {name} ON db0.autogen DESTINATIONS ALL {urls}");
+    let alter = |name: &str, urls: &str| create(name, urls).replace("CREATE", "ALTER");
+    Server::new().check(&[
+        (
+            &create("s", "'http://a', 'udp://b:1' DURABLE"),
+            "error: invalid destination 2: the URL must start with http:// or https://",
+        ),
+        (
+            &create("s", &(["'http://a'"; 17].join(",") + " DURABLE")),
+            "error: a durable subscription must have 1 to 16 destinations",
+        ),
+        (&create("s", "'http://x@a', 'http://b?key=y' DURABLE"), ""),
+        (&create("p", "'http://u:x@a:1'"), ""),
+        (&create("s", "'http://a:1'"), "error: subscription already exists"),
+        (&create("p", "'http://a' DURABLE"), "error: subscription already exists"),
+        (&alter("nope", "'http://a'"), "error: subscription not found"),
+        (
+            &alter("p", "'http://a'"),
+            "error: only a durable subscription can be altered; drop this one and create it again",
+        ),
+        (
+            &alter("s", "'http://b'"),
+            "error: the subscription has 2 destinations, and ALTER needs a URL for each; create another one \
+             to add more",
+        ),
+        (
+            &alter("s", "'http://b?key=z', 'http://c'"),
+            "error: destination 2 would get the backlog of destination 1; keep the order of SHOW \
+             SUBSCRIPTIONS",
+        ),
+        (
+            &alter("s", "'http://[REDACTED]@a', 'http://b'"),
+            "error: invalid destination 1: replace [REDACTED] with the secret",
+        ),
+        (&alter("s", "'http://z@a', 'http://c'"), ""),
+        (
+            "SHOW SUBSCRIPTIONS",
+            "db0: autogen p ALL http://u:x@a:1, autogen s ALL DURABLE http://[REDACTED]@a|http://c",
+        ),
+        ("DROP SUBSCRIPTION s ON db0.autogen", ""),
+        ("SHOW SUBSCRIPTIONS", "db0: autogen p ALL http://u:x@a:1"),
+    ]);
+}
+
+#[test]
+fn durable_subscription_is_refused_or_warns_unless_every_node_has_it() {
+    let create = "CREATE SUBSCRIPTION s ON db0.autogen DESTINATIONS ALL 'http://a' DURABLE";
+    let mut server = Server { down: Some(NodeId(1)), lagging: Some(NodeId(1)), ..Server::new() };
+    server.source.meta.borrow_mut().feature_level = tidemark_meta::FEATURE_LEVEL;
+    assert!(server.execute_as(create, "", None).starts_with("error: node h is unreachable"));
+    server.down = None;
+    let Ok(Statement::CreateSubscription(create)) = parse_statement(create) else { panic!("invalid") };
+    let mut sink = CollectingSink::default();
+    block_on(subscription::create(&server, &create, &mut sink)).expect("failed to create the subscription");
+    assert!(format!("{:?}", sink.messages).contains("node h has not confirmed the subscription"));
+}
+
+#[test]
 fn deletes_carry_their_pattern_and_its_known_matches() {
     use tidemark_engine::data::TagFilter;
     use tidemark_model::TimeRange;
@@ -550,6 +621,8 @@ fn concurrent_rename_does_not_redirect_a_statement() {
         "ALTER RETENTION POLICY autogen ON a DURATION 30d",
         "ALTER RETENTION POLICY autogen ON a RENAME TO s",
         "CREATE SUBSCRIPTION s ON a.autogen DESTINATIONS ALL 'udp://h:1'",
+        "CREATE SUBSCRIPTION s ON a.autogen DESTINATIONS ALL 'http://h' DURABLE",
+        "ALTER SUBSCRIPTION s ON a.autogen DESTINATIONS ALL 'http://h'",
         "DROP SUBSCRIPTION s ON a.autogen",
         query,
     ] {

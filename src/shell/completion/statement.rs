@@ -70,7 +70,7 @@ impl CursorContext<'_> {
                 "DROP" => return keyword_candidates(&AFTER_DROP),
                 "GRANT" | "REVOKE" => return keyword_candidates(&["READ", "WRITE", "APPEND", "ALL"]),
                 "EXPLAIN" => return keyword_candidates(&["ANALYZE", "SELECT"]),
-                "ALTER" => return keyword_candidates(&["RETENTION POLICY", "DATABASE"]),
+                "ALTER" => return keyword_candidates(&["RETENTION POLICY", "DATABASE", "SUBSCRIPTION"]),
                 "DELETE" => return keyword_candidates(&["FROM", "WHERE"]),
                 "KILL" => return keyword_candidates(&["QUERY"]),
                 _ => {}
@@ -111,7 +111,7 @@ impl CursorContext<'_> {
         }
     }
 
-    /// Completes `DROP FIELD`, renames, and the options of a retention policy.
+    /// Completes `DROP FIELD`, renames, subscriptions, and the options of a retention policy.
     fn schema_change(&self, last: &Token) -> Option<Vec<Candidate>> {
         let [verb, object, rest @ ..] = self.preceding else { return None };
         let options = ["DURATION", "REPLICATION", "SHARD DURATION", "FUTURE LIMIT", "PAST LIMIT"];
@@ -119,6 +119,8 @@ impl CursorContext<'_> {
         let words = match (statement.as_str(), rest.len()) {
             ("DROP FIELD", _) if last.is("FIELD") || last.is(",") => return Some(self.fields()),
             ("DROP FIELD", _) if !self.is_in_source() => vec!["FROM"],
+            ("SHOW SUBSCRIPTION", 0) => vec!["BACKLOG"],
+            ("CREATE SUBSCRIPTION", _) if last.kind == SpanKind::String => vec!["DURABLE"],
             ("ALTER DATABASE", 1) => vec!["RENAME TO", "SERIES LIMIT"],
             _ if ["SHARD", "FUTURE", "PAST", "RENAME"].iter().any(|word| last.is(word)) => return None,
             ("ALTER RETENTION", 4) => [&options[..], &["DEFAULT", "RENAME TO"]].concat(),

@@ -52,6 +52,8 @@ fn schema_names_complete_by_context() {
     check("DROP FIELD | FROM cpu", &["usage"]);
     check("ALTER DATABASE |", &["d", "other"]);
     check("ALTER DATABASE d R|", &["RENAME TO"]);
+    check("SHOW SUBSCRIPTION |", &["BACKLOG"]);
+    check("CREATE SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://h' D|", &["DURABLE"]);
     check("ALTER RETENTION POLICY r ON d FU|", &["FUTURE LIMIT"]);
 }
 

@@ -92,7 +92,7 @@ pub(super) const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
 ];
-pub(super) const AFTER_SHOW: [&str; 29] = [
+pub(super) const AFTER_SHOW: [&str; 30] = [
     "DATABASES",
     "MEASUREMENTS",
     "SERIES",
@@ -109,6 +109,7 @@ pub(super) const AFTER_SHOW: [&str; 29] = [
     "SHARDS",
     "SHARD GROUPS",
     "SUBSCRIPTIONS",
+    "SUBSCRIPTION BACKLOG",
     "SERIES CARDINALITY",
     "MEASUREMENT CARDINALITY",
     "SERVERS",

@@ -7,7 +7,9 @@
 use std::collections::HashSet;
 
 use tidemark_cli::shell::Flags;
-use tidemark_influxql::{CreateDatabase, CreateRetentionPolicy, Parameters, Statement, parse_query};
+use tidemark_influxql::{
+    AlterSubscription, CreateDatabase, CreateRetentionPolicy, Parameters, Statement, parse_query,
+};
 
 use super::heading::{Content, Heading, Section};
 use super::lines::{Lines, physical_lines};
@@ -130,6 +132,7 @@ impl Destination {
             }
             Statement::RenameDatabase { name: database, .. }
             | Statement::DropContinuousQuery { database, .. }
+            | Statement::AlterSubscription(AlterSubscription { database, .. })
             | Statement::DropSubscription { database, .. }
             | Statement::Revoke { database, .. } => _ = self.database(database)?,
             Statement::Select(select) => {

@@ -155,7 +155,7 @@ fn recover_with_schema_changes(node_dirs: &[PathBuf; 3]) {
 }
 
 #[test]
-fn tokens_and_append_wait_for_the_last_upgrade() {
+fn tokens_append_and_durable_subscriptions_wait_for_the_last_upgrade() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (node_dirs, ports) = (unpack("992af534", dir.path()), [(); 3].map(|()| free_port()));
     let upgraded = start_some(&node_dirs, ports, [0, 1]);
@@ -164,6 +164,9 @@ fn tokens_and_append_wait_for_the_last_upgrade() {
     check("CREATE USER device WITH PASSWORD 'x'", SUCCESS);
     assert!(!check(create, "upgrade them first").contains("may exist"));
     check(grant, "upgrade them first");
+    let subscribe =
+        "CREATE SUBSCRIPTION up ON replicated.autogen DESTINATIONS ALL 'http://127.0.0.1' DURABLE";
+    check(subscribe, "upgrade them first");
     check("SHOW USER USAGE", "only this node is counted");
     let _last = start_some(&node_dirs, ports, [2]);
     check(grant, SUCCESS);

@@ -155,6 +155,7 @@ fn effect(statement: &Statement) -> StatementEffect {
         | CreateRetentionPolicy(_)
         | CreateContinuousQuery(_)
         | CreateSubscription(_)
+        | AlterSubscription(_)
         | CreateUser { .. }
         | CreateToken { .. }
         | SetPassword { .. }
@@ -240,6 +241,7 @@ mod tests {
             ("SET PASSWORD FOR u = 'x'", true),
             ("CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://u:x@host:8086'", true),
             ("CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://host:8086'", false),
+            ("ALTER SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://token@host'", true),
             ("SELECT v FROM m WHERE s = 'wrong password'", false),
         ] {
             assert_eq!(describe_text(text).has_secret, expected, "{text}");

@@ -16,6 +16,7 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | CreateContinuousQuery(_)
         | DropContinuousQuery { .. }
         | CreateSubscription(_)
+        | AlterSubscription(_)
         | DropSubscription { .. }
         | CreateUser { .. }
         | DropUser { .. }
@@ -56,6 +57,7 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | ShowUserUsage
         | ShowContinuousQueries
         | ShowSubscriptions
+        | ShowSubscriptionBacklog
         | ShowShards
         | ShowShardGroups
         | ShowServers
@@ -73,8 +75,9 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
 pub(crate) fn has_secret(statement: &Statement) -> bool {
     match statement {
         Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
-        Statement::CreateSubscription(create) => {
-            create.destinations.iter().any(|url| url.contains(['@', '?']))
+        Statement::CreateSubscription(ast::CreateSubscription { destinations, .. })
+        | Statement::AlterSubscription(ast::AlterSubscription { destinations, .. }) => {
+            destinations.iter().any(|url| url.contains(['@', '?']))
         }
         _ => false,
     }
@@ -90,9 +93,12 @@ pub(super) fn reads_cluster_state(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(_) => true,
-        ShowQueries { .. } | ShowUserUsage | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => {
-            false
-        }
+        ShowQueries { .. }
+        | ShowUserUsage
+        | ShowSubscriptionBacklog
+        | KillQuery { .. }
+        | ShowStats { .. }
+        | ShowDiagnostics { .. } => false,
         _ => !is_mutation(statement),
     }
 }
@@ -112,6 +118,7 @@ pub(super) fn waits_for_leases(statement: &Statement) -> bool {
             | DropRetentionPolicy { .. }
             | DropDatabase { .. }
             | DropContinuousQuery { .. }
+            | AlterSubscription(_)
             | DropSubscription { .. }
             | DropUser { .. }
             | CreateToken { .. }
