@@ -225,4 +225,7 @@ pub struct NodeRemoval {
     pub lost: ShardList,
     /// The shards of which no other replica is known to have the last writes of the node.
     pub at_risk: ShardList,
+    /// The durable subscriptions. Only the node knew whether it had a backlog for them.
+    #[serde(default)]
+    pub subscriptions: Vec<String>,
 }

@@ -68,10 +68,15 @@ impl Http {
         let mut removal = remove::plan(&overview, node).await?;
         if head.parts.method == Method::POST {
             if removal.needs_force && !is_forced {
+                let backlogs = match removal.subscriptions.len() as u64 {
+                    0 => String::new(),
+                    count => format!(" and its backlog for {}", counted(count, "durable subscription")),
+                };
                 return Err(ApiError::new(
                     409,
                     format!(
-                        "removing node {} loses {}, and may lose writes to {} more; use force to accept that",
+                        "removing node {} loses {}, and may lose writes to {} more{backlogs}; use force to \
+                         accept that",
                         overview.name(node),
                         counted(removal.lost.count, "shard"),
                         removal.at_risk.count

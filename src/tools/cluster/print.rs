@@ -76,6 +76,9 @@ pub(super) fn stop_check(node: &str, check: &StopCheck) {
 pub(super) fn removal(node: &str, removal: &NodeRemoval) {
     shards("shards that are lost with the node, including any hints for them", &removal.lost, usize::MAX);
     shards("shards whose other replicas may lack its last writes", &removal.at_risk, usize::MAX);
+    for name in &removal.subscriptions {
+        outln!("subscription {name} loses the points that the node has not delivered");
+    }
     match (removal.removed, removal.needs_force) {
         (true, _) => outln!("removed node {node}; review SHOW LOSS, then clear its reports with DROP LOSS"),
         (false, true) => {

@@ -35,7 +35,10 @@ pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemova
         return Err(conflict("no working data node would remain; start or add one first"));
     }
     let ((lost, at_risk), witnesses) = (Default::default(), in_sync_until_failure(overview, node));
-    let mut removal = NodeRemoval { node: node.0, removed: false, needs_force: false, lost, at_risk };
+    let ids = overview.meta.durable_subscriptions().map(|(_, _, subscription)| subscription.id);
+    let subscriptions = Vec::from_iter(ids.map(|id| overview.meta.subscription_name(id)));
+    let needs_force = !subscriptions.is_empty();
+    let mut removal = NodeRemoval { node: node.0, removed: false, needs_force, lost, at_risk, subscriptions };
     let classify = overview.for_each_shard(|shard| {
         if shard.info.is_only_on(node) {
             removal.lost.add(|| shard.describe());

@@ -134,6 +134,17 @@ fn status_estimates_the_rest_of_a_copy() {
 }
 
 #[test]
+fn removal_needs_force_if_the_node_may_have_a_backlog() {
+    let mut overview = cluster("uud", 2);
+    let [database, retention_policy, name, url] = ["d", "autogen", "up", "http://h"].map(str::to_owned);
+    let command =
+        Command::CreateDurableSubscription { database, retention_policy, name, destinations: vec![url] };
+    apply(Arc::make_mut(&mut overview.meta), &command).expect("failed to create the subscription");
+    let plan = block_on(remove::plan(&overview, NodeId(3))).expect("the node cannot be removed");
+    assert_eq!((plan.needs_force, plan.subscriptions), (true, vec!["up of d.autogen".to_owned()]));
+}
+
+#[test]
 fn removal_needs_a_dead_node_and_lists_its_cost() {
     let plan = |overview| {
         let plan = block_on(remove::plan(&overview, NodeId(3))).ok()?;

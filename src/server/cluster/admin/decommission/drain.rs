@@ -6,19 +6,19 @@
 
 use std::time::Duration;
 
-use tidemark_engine::binary_struct;
 use tidemark_engine::data::NodeId;
-use tidemark_engine::data::binary::{decode_prefix, encode};
-use tidemark_meta::ClusterMeta;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, decode_prefix, encode};
+use tidemark_meta::{ClusterMeta, SubscriptionId};
 
 use crate::cluster::{Nodes, RpcMethod};
+use crate::cores::outbox::{DestinationStatus, QueueId};
 use crate::cores::{Cores, ReportRequest};
 
 /// The report needs no I/O, so this only has to cover a busy core.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The response to [`RpcMethod::DrainReport`].
-#[derive(Default)]
+#[derive(Debug, Default, PartialEq)]
 struct DrainReport {
     /// The lowest metadata index of the node's cores.
     index: u64,
@@ -26,9 +26,26 @@ struct DrainReport {
     /// The nodes for which it has hints, or remote writes that may become hints.
     undelivered: Vec<NodeId>,
     has_late_points: bool,
+    /// The durable subscriptions whose queues are not known to be empty.
+    backlogs: Vec<SubscriptionId>,
 }
 
-binary_struct!(DrainReport { index, is_coordinating, undelivered, has_late_points });
+impl BinaryCodec for DrainReport {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.index, self.is_coordinating).put(out);
+        self.undelivered.put(out);
+        self.has_late_points.put(out);
+        self.backlogs.put(out);
+    }
+
+    /// Earlier releases have no durable subscriptions. They omit `backlogs`, and ignore it.
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let (index, is_coordinating) = BinaryCodec::take(bytes)?;
+        let (undelivered, has_late_points) = BinaryCodec::take(bytes)?;
+        let backlogs = if bytes.is_empty() { Vec::new() } else { BinaryCodec::take(bytes)? };
+        Ok(Self { index, is_coordinating, undelivered, has_late_points, backlogs })
+    }
+}
 
 /// A reason not to remove a draining node yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +55,7 @@ pub(super) enum Obstacle {
     Deletes,
     Hints { from: NodeId, to: NodeId },
     LatePoints,
+    Subscription(SubscriptionId),
 }
 
 /// Returns what keeps `node`, which has been draining since `drain_index`, from being removed.
@@ -62,6 +80,7 @@ pub(super) async fn obstacles(
         if from == node {
             obstacles.extend(report.is_coordinating.then_some(Obstacle::Writes));
             obstacles.extend((report.has_late_points && has_queries).then_some(Obstacle::LatePoints));
+            obstacles.extend(report.backlogs.into_iter().map(Obstacle::Subscription));
         }
     }
     obstacles
@@ -99,5 +118,59 @@ async fn local_report(cores: &Cores) -> Option<DrainReport> {
     }
     total.undelivered.sort_unstable();
     total.undelivered.dedup();
+    // This comes last, because a write that a core no longer reports has reached its queues.
+    total.backlogs = backlogs(&cores.view().current(), &cores.subscription_backlogs().await.ok()?);
     cores.fence_reason().is_none().then_some(total)
+}
+
+/// Returns the subscriptions with a queue that `statuses` does not show to be empty.
+fn backlogs(meta: &ClusterMeta, statuses: &[DestinationStatus]) -> Vec<SubscriptionId> {
+    let is_drained = |queue: &QueueId| statuses.iter().any(|it| it.queue() == *queue && it.is_drained());
+    let queues = QueueId::all_in(meta).into_iter().filter(|queue| !is_drained(queue));
+    let mut subscriptions = Vec::from_iter(queues.map(|queue| queue.subscription));
+    subscriptions.dedup();
+    subscriptions
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::Command;
+    use tidemark_meta::apply::apply;
+
+    use super::*;
+    use crate::cores::outbox::DeliveryState::{Failed, Idle, Opening, Paused};
+
+    #[test]
+    fn subscription_has_a_backlog_unless_every_queue_is_known_to_be_empty() {
+        let (mut meta, destinations) = (ClusterMeta::default(), vec!["http://h".to_owned(); 2]);
+        let [database, retention_policy, name] = ["d", "autogen", "up"].map(str::to_owned);
+        for command in [
+            Command::CreateDatabase { name: database.clone(), spec: None, autocreate: true },
+            Command::CreateDurableSubscription { database, retention_policy, name, destinations },
+        ] {
+            apply(&mut meta, &command).expect("failed to apply the command");
+        }
+        for (queues, expected) in [
+            (&[(Idle, 0), (Paused, 0)][..], 0),
+            (&[(Idle, 0), (Paused, 1)], 1),
+            (&[(Idle, 0), (Opening, 0)], 1),
+            (&[(Failed, 0), (Failed, 0)], 1),
+            (&[(Idle, 0)], 1),
+        ] {
+            let statuses = QueueId::all_in(&meta).into_iter().zip(queues).map(|(queue, &(state, points))| {
+                DestinationStatus { state, points, ..DestinationStatus::opening(queue) }
+            });
+            assert_eq!(backlogs(&meta, &Vec::from_iter(statuses)).len(), expected, "{queues:?}");
+        }
+    }
+
+    #[test]
+    fn report_of_an_earlier_release_has_no_backlogs() {
+        let report =
+            |backlogs| DrainReport { index: 7, has_late_points: true, backlogs, ..Default::default() };
+        let (released, current) = ([7, 0, 0, 1], [7, 0, 0, 1, 1, 9]);
+        assert_eq!(encode(&report(vec![SubscriptionId(9)])), current);
+        assert_eq!(decode_prefix(&current), Ok(report(vec![SubscriptionId(9)])));
+        assert_eq!(decode_prefix(&released), Ok(report(Vec::new())));
+    }
 }

@@ -79,6 +79,10 @@ fn describe(meta: &ClusterMeta, obstacle: &Obstacle) -> String {
             format!("node {} to deliver its hints for node {}", name(from), name(to))
         }
         Obstacle::LatePoints => "the continuous queries to collect its late points".to_owned(),
+        Obstacle::Subscription(id) => format!(
+            "subscription {} to deliver its backlog; see SHOW SUBSCRIPTION BACKLOG",
+            meta.subscription_name(*id)
+        ),
     }
 }
 
