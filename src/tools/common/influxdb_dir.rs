@@ -89,6 +89,8 @@ pub(crate) fn left_out_metadata(meta: &ClusterMeta) -> Vec<String> {
     }
     let limited = meta.databases.iter().filter(|database| database.series_limit.max != 0);
     objects.extend(limited.map(|database| format!("the series limit of {}", database.name)));
+    let ids = meta.durable_subscriptions().map(|(_, _, subscription)| subscription.id);
+    objects.extend(ids.map(|id| format!("durable subscription {}", meta.subscription_name(id))));
     objects.into_iter().map(|object| object + ", which InfluxDB's format cannot hold").collect()
 }
 

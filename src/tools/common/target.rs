@@ -10,8 +10,8 @@ use futures_lite::future::block_on;
 use tidemark_cli::server::{Login, config_file};
 use tidemark_config::Config;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
+use tidemark_meta::{ClusterMeta, WriteUrl};
 use tidemark_shell::connection::Address;
 
 use super::admin_client::AdminClient;
@@ -142,7 +142,9 @@ impl Target {
         if url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("udp")) {
             return false;
         }
-        let destinations = resolve(host_and_port(url));
+        // The URL of a durable subscription may have no port.
+        let destinations = WriteUrl::parse(url)
+            .map_or_else(|_| resolve(host_and_port(url)), |url| resolve((url.host.as_str(), url.port)));
         let is_destination =
             |addresses: Vec<SocketAddr>| addresses.iter().any(|it| destinations.contains(it));
         let is_server = match &self.server {

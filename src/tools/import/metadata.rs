@@ -1,11 +1,9 @@
 //! Converts InfluxDB's metadata to a [`Schema`].
 
 use tidemark_engine::data::DatabaseId;
-use tidemark_meta::{
-    ContinuousQueryRun, Grant, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
-};
+use tidemark_meta::{ContinuousQueryRun, Grant, Privilege, SubscriptionMode, UserInfo, WriteLimits};
 
-use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
+use crate::common::metadata::{ContinuousQuery, Database, Delivery, Policy, Schema, Subscription};
 use crate::tsm1::meta as influxdb;
 
 /// Returns the objects to import. The source has run its continuous queries until `last_run`, in Unix
@@ -37,9 +35,12 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
 }
 
 fn to_policy(policy: &influxdb::Policy) -> Policy {
-    let subscriptions = policy.subscriptions.iter().map(|subscription| SubscriptionInfo {
+    let subscriptions = policy.subscriptions.iter().map(|subscription| Subscription {
         name: subscription.name.clone(),
-        mode: if subscription.mode == "ANY" { SubscriptionMode::Any } else { SubscriptionMode::All },
+        delivery: Delivery::Plain(match subscription.mode.as_str() {
+            "ANY" => SubscriptionMode::Any,
+            _ => SubscriptionMode::All,
+        }),
         destinations: subscription.destinations.clone(),
     });
     Policy {

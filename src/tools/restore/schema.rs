@@ -2,7 +2,7 @@
 
 use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo};
 
-use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
+use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, Subscription};
 use crate::repository::snapshot::Snapshot;
 use crate::select::combine;
 
@@ -43,7 +43,7 @@ fn convert_policy(info: &RetentionPolicyInfo) -> Policy {
         duration: info.duration,
         shard_group_duration: info.shard_group_duration,
         replica_n: Some(info.replica_n),
-        subscriptions: info.subscriptions.clone(),
+        subscriptions: Subscription::all_of(info).collect(),
         write_limits: info.write_limits,
     }
 }

@@ -7,4 +7,5 @@ mod redelivery;
 mod series_limit;
 mod statistics;
 mod subscription;
+mod subscription_backlog;
 mod subscription_failures;

@@ -30,14 +30,14 @@ use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun, UserInfo, WriteLimits};
 use tidemark_query::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
 pub(crate) use self::object::{Objects, describe_tokens};
 pub(crate) use self::queries::Queries;
 pub(crate) use self::series_limits::plan_series_limits;
-pub(crate) use self::subscriptions::plan_subscriptions;
+pub(crate) use self::subscriptions::{Delivery, Subscription, plan_subscriptions};
 use crate::{Error, Result};
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.
@@ -76,7 +76,7 @@ pub(crate) struct Policy {
     pub shard_group_duration: i64,
     /// `None` selects the target's default.
     pub replica_n: Option<u32>,
-    pub subscriptions: Vec<SubscriptionInfo>,
+    pub subscriptions: Vec<Subscription>,
     pub write_limits: WriteLimits,
 }
 

@@ -40,9 +40,9 @@ impl Object {
             Self::Query { database, name } => meta
                 .database(database)
                 .is_some_and(|it| it.continuous_queries.iter().any(|it| it.name == *name)),
-            Self::Subscription { database, policy, name } => meta
-                .retention_policy(database, policy)
-                .is_some_and(|it| it.subscriptions.iter().any(|it| it.name == *name)),
+            Self::Subscription { database, policy, name } => {
+                meta.retention_policy(database, policy).is_some_and(|it| it.has_subscription(name))
+            }
         }
     }
 }

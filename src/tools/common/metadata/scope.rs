@@ -100,9 +100,9 @@ fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Res
 
 #[cfg(test)]
 mod tests {
-    use tidemark_meta::{Grant, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo};
+    use tidemark_meta::{Grant, Privilege, UserInfo};
 
-    use super::super::Policy;
+    use super::super::{Delivery, Policy, Subscription};
     use super::*;
 
     fn statement(database: &str, into: &str, from: &str) -> String {
@@ -115,7 +115,7 @@ mod tests {
     /// Returns the databases `d` and `other`. `d` has the policies `a` and `b`, and one continuous query.
     fn schema(into: &str, from: &str) -> Schema {
         let subscription =
-            SubscriptionInfo { name: "s".into(), mode: SubscriptionMode::All, destinations: Vec::new() };
+            Subscription { name: "s".into(), delivery: Delivery::Durable, destinations: Vec::new() };
         let policy = |name: &str| Policy {
             name: name.into(),
             subscriptions: vec![subscription.clone()],
