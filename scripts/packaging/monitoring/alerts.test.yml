@@ -299,6 +299,38 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: tidemark_subscription_backlog_age_seconds{job="tidemark",instance="good",core="0"}
+        values: 3000x90
+      - series: tidemark_subscription_backlog_age_seconds{job="tidemark",instance="good",core="1"}
+        values: 3000x90
+      - series: tidemark_subscription_backlog_age_seconds{job="tidemark",instance="bad",core="0"}
+        values: 3700x90
+    alert_rule_test:
+      - alertname: TidemarkSubscriptionBacklogOld
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A durable subscription is over an hour behind. See SHOW SUBSCRIPTION BACKLOG.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_subscription_queue_fill_percent{job="tidemark",instance="good",core="0"}
+        values: 70x90
+      - series: tidemark_subscription_queue_fill_percent{job="tidemark",instance="good",core="1"}
+        values: 70x90
+      - series: tidemark_subscription_queue_fill_percent{job="tidemark",instance="bad",core="0"}
+        values: 85x90
+    alert_rule_test:
+      - alertname: TidemarkSubscriptionQueueNearlyFull
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A durable subscription will soon drop points. See SHOW SUBSCRIPTION BACKLOG.
+
+  - interval: 1m
+    input_series:
       - series: tidemark_index_pool_bytes{job="tidemark",instance="good",core="0"}
         values: 80x90
       - series: tidemark_index_pool_bytes{job="tidemark",instance="bad",core="0"}

@@ -133,6 +133,18 @@ groups:
         annotations:
           summary: A subscription cannot deliver its queue. See SHOW STATS and the log.
 
+      - alert: TidemarkSubscriptionBacklogOld
+        expr: max without (core) (tidemark_subscription_backlog_age_seconds) > 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: A durable subscription is over an hour behind. See SHOW SUBSCRIPTION BACKLOG.
+
+      - alert: TidemarkSubscriptionQueueNearlyFull
+        expr: max without (core) (tidemark_subscription_queue_fill_percent) > 80
+        labels: {severity: ticket}
+        annotations:
+          summary: A durable subscription will soon drop points. See SHOW SUBSCRIPTION BACKLOG.
+
       - alert: TidemarkIndexNearlyFull
         expr: max without (core) (tidemark_index_pool_bytes / tidemark_index_pool_limit_bytes) > 0.9
         for: 15m

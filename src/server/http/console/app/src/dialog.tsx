@@ -37,7 +37,9 @@ export async function confirmAndRun(
   statement: string,
   options: { db?: string; name?: string; note?: string; onSuccess?(result: QueryResult): unknown } = {},
 ): Promise<boolean> {
-  const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
+  const masked = statement
+    .replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
+    .replace(/(DESTINATIONS ALL '\w+:\/\/).*@/, '$1••••@')
   const isDestructive = /^(DROP|REVOKE) /.test(statement)
   const { name, note } = options
   if (!(await askConfirmation(title, masked, { name, note, isDestructive }))) return false

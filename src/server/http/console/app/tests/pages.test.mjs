@@ -397,6 +397,28 @@ test(
 )
 
 test(
+  'a durable subscription shows its backlog, and warns before discarding it',
+  withPage(async () => {
+    await page.getByLabel('New subscription database and retention policy').selectOption('"tiers"."old"')
+    await page.getByLabel('New subscription name').fill('uplink')
+    await page.getByLabel('Destination URL').fill(`http://wrong-token@127.0.0.1:${authServer.port}`)
+    await page.getByLabel('Durable').check()
+    await page.getByRole('button', { name: 'Create subscription' }).click()
+    await dialog().getByText(`'http://••••@127.0.0.1:${authServer.port}' DURABLE`).waitFor()
+    await confirm()
+    const row = page.getByRole('row').filter({ hasText: 'uplink' })
+    await row.getByText('0 points').waitFor()
+    await server.write('tiers', 'm v=1 1\nm v=2 2', '&rp=old')
+    await row.filter({ hasText: '2 points' }).getByText('401').waitFor({ timeout: 15_000 })
+    assert.doesNotMatch(await row.textContent(), /wrong-token/)
+    await row.getByRole('button', { name: 'Drop subscription uplink' }).click()
+    await dialog().getByText('This discards its backlog of 2 points.').waitFor()
+    await confirm()
+    await row.waitFor({ state: 'detached' })
+  }),
+)
+
+test(
   'the offline banner appears and clears on reconnect',
   withPage(async () => {
     await page.goto(server.url + 'ui/#health')

@@ -5,10 +5,11 @@ import { navigate, link, route } from '../address'
 import { DropButton, Form, type Row, queryRows, useRows } from '../admin'
 import { quoteIdent, responseError, send, quoteString } from '../api'
 import { confirmAndRun } from '../dialog'
-import { formatCount, durationMs, formatDuration, formatTimestamp } from '../format'
+import { durationMs, formatDuration, formatTimestamp } from '../format'
 import { clearSchemaCache } from '../schema'
 import { loadSession, databases, canModify, session, showToast } from '../session'
 import { DatabaseUsage } from './database-usage'
+import { Subscriptions } from './subscriptions'
 import { Tokens } from './tokens'
 
 /** The highest replication factor that the server gives a new database's default policy. */
@@ -310,100 +311,6 @@ function ContinuousQueries() {
 const CONTINUOUS_QUERY_TEMPLATE = `CREATE CONTINUOUS QUERY "name" ON "database" BEGIN
   SELECT mean("field") INTO "field_by_hour" FROM "measurement" GROUP BY time(1h), *
 END`
-
-function Subscriptions({ policies }: { policies: Row[] }) {
-  const sources = (databases.value ?? []).flatMap(database =>
-    policies
-      .filter(policy => policy.database === database)
-      .sort((a, b) => Number(b.default) - Number(a.default)),
-  )
-  const [rows, load] = useRows(() => queryRows('SHOW SUBSCRIPTIONS'))
-  const [statistics] = useRows(() => queryRows("SHOW STATS FOR 'subscriber'"))
-  return (
-    <section>
-      <h2>Subscriptions</h2>
-      {!rows.length ? (
-        <p class="dim">No subscriptions. A subscription forwards every write to another server.</p>
-      ) : (
-        <div class="wide">
-          <table>
-            <thead>
-              <tr>
-                <th>Database</th>
-                <th>Name</th>
-                <th>Destinations</th>
-                <th class="n">Sent</th>
-                <th class="n">Dropped</th>
-                <th class="n">Failed</th>
-                <th>
-                  <span class="hidden-text">Actions</span>
-                </th>
-              </tr>
-            </thead>
-            <tbody>
-              {rows.map(({ series: database, retention_policy: policy, name, destinations }) => {
-                const matching = statistics.filter(row => row.database === database && row.name === name)
-                const sum = (key: string) =>
-                  formatCount(matching.reduce((sum, row) => sum + (row[key] ?? 0), 0))
-                return (
-                  <tr>
-                    <td>
-                      {database}.{policy}
-                    </td>
-                    <td>{name}</td>
-                    <td>{[].concat(destinations).join(', ')}</td>
-                    <td class="n">{sum('pointsWritten')}</td>
-                    <td class="n">{sum('pointsDropped')}</td>
-                    <td class="n">{sum('writeFailures')}</td>
-                    <td class="actions">
-                      <DropButton
-                        kind="subscription"
-                        target={name}
-                        onClick={() =>
-                          confirmAndRun(
-                            'Drop subscription?',
-                            `DROP SUBSCRIPTION ${quoteIdent(name)} ON ${quoteIdent(database)}.${quoteIdent(policy)}`,
-                            { onSuccess: load },
-                          )
-                        }
-                      />
-                    </td>
-                  </tr>
-                )
-              })}
-            </tbody>
-          </table>
-        </div>
-      )}
-      <Form
-        label="Create subscription"
-        onSubmit={({ source, name, to }) =>
-          confirmAndRun(
-            'Create subscription?',
-            `CREATE SUBSCRIPTION ${quoteIdent(name)} ON ${source} DESTINATIONS ALL ${quoteString(to)}`,
-            { onSuccess: load },
-          )
-        }
-      >
-        <select name="source" required aria-label="New subscription database and retention policy">
-          {sources.map(({ database, name }) => (
-            <option value={`${quoteIdent(database)}.${quoteIdent(name)}`}>
-              {database}.{name}
-            </option>
-          ))}
-        </select>
-        <input name="name" required placeholder="name" aria-label="New subscription name" />
-        <input
-          name="to"
-          required
-          placeholder="http://host:8086"
-          aria-label="Destination URL"
-          pattern="(https?|udp)://.+:\d+"
-        />
-      </Form>
-    </section>
-  )
-}
 
 async function usersWithPrivileges(): Promise<Row[]> {
   const rows = await queryRows('SHOW USERS')
