@@ -1,5 +1,6 @@
 //! The manual's examples, runbooks and deployment manifests.
 
+mod edge;
 mod manifests;
 mod manual;
 mod runbooks;
