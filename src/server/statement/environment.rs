@@ -41,7 +41,7 @@ pub(crate) trait Environment {
     /// dropped.
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()>;
 
-    /// Waits a few seconds for all nodes to apply this core's metadata. Returns those that did not confirm it.
+    /// Waits briefly for all nodes to apply this core's metadata. Returns those that did not confirm it.
     async fn wait_for_members(&self) -> Vec<NodeId>;
 
     /// Returns whether a node is unreachable.
@@ -62,7 +62,7 @@ pub(crate) trait Environment {
     /// Returns the usage of users on all nodes, and a warning for the nodes that it omits.
     async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)>;
 
-    /// Returns the queues of durable subscriptions on all nodes, or nothing if there are no such subscriptions.
+    /// Returns the queues of durable subscriptions on all nodes. Asks no node if there are none.
     async fn subscription_backlogs(&self) -> Vec<NodeBacklogs>;
 
     /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
