@@ -1,25 +1,26 @@
 //! Binds a SELECT, one clause after another.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
+use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, SelectStatement, balanced_tree};
 use tidemark_memory::Reservation;
 
 use super::catalog::{Catalog, Pending, SchemaSource};
-use super::expr::Position;
+use super::expr::{Position, empty_if_missing};
 use super::names::Role;
 use super::numbers::{exact_type, keep_fractions, without_nan};
 use super::scope::{Binder, Exports, Scope, Source, contains};
-use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
+use super::tree::{BoundSelect, BoundSource, InputColumn, LocalPart, Node, RowLimits, Typed};
 use super::types::Type;
 use crate::compile::columns::{column_names, field_name, with_ranked_tags};
 use crate::compile::walk::{operands, top_bottom_refs};
-use crate::compile::{CompiledSelect, CompiledSource, Dialect, Syntax};
+use crate::compile::{CompiledSelect, CompiledSource, Dialect, Syntax, compile_in, may_join_in_subquery};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result, bail};
 
 pub(crate) struct BoundStatement {
+    pub compiled: CompiledSelect,
     pub select: BoundSelect,
     /// The likely mistakes, if the client asked for them.
     pub advice: Vec<String>,
@@ -28,30 +29,45 @@ pub(crate) struct BoundStatement {
     _memory: Reservation<QueryContext>,
 }
 
-/// Binds a statement. Without a `source`, no measurement exists. Returns `None` if a subquery is a join, so
-/// that the statement must be compiled again in the extended dialect.
+/// Compiles and binds a statement in its dialect. Without a `source`, no measurement exists.
+///
+/// Only binding reveals a join. So a statement in InfluxDB's syntax is tried as InfluxQL first, and that
+/// result or error stands unless a subquery is a join.
 pub(crate) async fn bind(
     source: Option<&dyn SchemaSource>,
-    select: &CompiledSelect,
+    statement: &SelectStatement,
+    now: i64,
     context: &QueryContext,
     wants_advice: bool,
-) -> Result<Option<BoundStatement>> {
-    let binder = Binder {
-        catalog: source.map(|source| Catalog { source, context }),
-        context,
-        memory: RefCell::new(Reservation::new(context)),
-        error: Default::default(),
-        has_wrong_dialect: Default::default(),
-        advice: wants_advice.then(RefCell::default),
+) -> Result<BoundStatement> {
+    let has_join = Cell::new(false);
+    let bind_in = async |dialect| {
+        let compiled = compile_in(dialect, statement, now)?;
+        let binder = Binder {
+            catalog: source.map(|source| Catalog { source, context }),
+            context,
+            memory: RefCell::new(Reservation::new(context)),
+            error: Default::default(),
+            has_joining_subquery: &has_join,
+            advice: wants_advice.then(RefCell::default),
+        };
+        let (select, _) = bind_level(&binder, &compiled, None).await?;
+        let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
+        let advice = advice.into_iter().map(|advice| advice.message).collect();
+        Ok(BoundStatement { compiled, select, advice, type_error: binder.error.into_inner(), _memory })
     };
-    let bound = bind_level(&binder, select, None).await;
-    if binder.has_wrong_dialect.get() {
-        return Ok(None);
+    let dialect = Dialect::of(statement);
+    let refusal = match bind_in(dialect).await {
+        bound if dialect == Dialect::Extended => return bound,
+        _ if has_join.get() => None,
+        Err(error @ QueryError::Statement(_)) if may_join_in_subquery(statement) => Some(error),
+        bound => return bound,
+    };
+    match (bind_in(Dialect::Extended).await, refusal.filter(|_| !has_join.get())) {
+        // Other errors, such as a timeout, leave open whether there is a join.
+        (Ok(_) | Err(QueryError::Statement(_) | QueryError::NotFound(_)), Some(refusal)) => Err(refusal),
+        (bound, _) => bound,
     }
-    let (select, _) = bound?;
-    let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
-    let advice = advice.into_iter().map(|advice| advice.message).collect();
-    Ok(Some(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory }))
 }
 
 fn bind_level<'a>(
@@ -133,6 +149,7 @@ fn bind_level<'a>(
             ranks_rows,
             dialect: scope.dialect,
             is_written: outer.is_none() && statement.target.is_some(),
+            is_derived: false,
             date_parts: select.date_parts.clone(),
             windows: select.windows(),
             fill: select.fill,
@@ -160,8 +177,15 @@ impl Scope<'_> {
             Position { reads_earlier_points: self.select.reads_earlier_points, ..Position::new(Role::Where) };
         if self.joined.is_empty() {
             let bound = self.bind_expr(condition, at).await?;
-            let bound = self.with_dialect_division(bound);
-            self.conditions.fill(Some(Rc::new(bound)));
+            let bound = Rc::new(self.with_dialect_division(bound));
+            for (at, source) in self.sources.iter().enumerate() {
+                self.conditions[at] = Some(match source {
+                    Source::Subquery(inner, _) if self.dialect == Dialect::Extended => {
+                        with_selected_tags(&bound, at, inner)
+                    }
+                    _ => bound.clone(),
+                });
+            }
         }
         let mut shared = Vec::new();
         for member in self.members_read()? {
@@ -274,4 +298,25 @@ impl Scope<'_> {
         }
         Ok(exports)
     }
+}
+
+/// Returns the condition for the subquery with index `at`, in which a tag compares the same whether or not
+/// the subquery selects it. Its column is null if the tag is missing, and in an empty window.
+fn with_selected_tags(condition: &Rc<Typed>, at: usize, inner: &BoundSelect) -> Rc<Typed> {
+    let as_tag = |expr: &Typed| {
+        let column = expr.as_column()?;
+        let selected = inner.fields[column.place_in(at)?].as_column().filter(|it| !it.kind.is_field())?;
+        let is_group_tag = selected.name == column.name
+            && contains(&inner.dimensions, &column.name)
+            && inner.computed_tags.iter().all(|tag| tag.name != column.name);
+        if is_group_tag {
+            return Some(Typed::column(InputColumn::new(&column.name, Type::Tag, Vec::new())));
+        }
+        (selected.kind == Type::Tag).then(|| empty_if_missing(expr.clone()))
+    };
+    let mut condition = condition.clone();
+    if condition.contains(|it| as_tag(it).is_some()) {
+        Rc::make_mut(&mut condition).replace(&mut |it| as_tag(it));
+    }
+    condition
 }
