@@ -213,7 +213,8 @@ def measure_drain(options: argparse.Namespace) -> None:
             list(pool.map(Drain.run, drains, itertools.repeat(sink), needed))
     for drain in drains:
         cores_name = "1 core" if drain.node.cores == 1 else f"{drain.node.cores} cores"
-        case = f"{drain.bits_per_second // 1000} kbit/s, {cores_name}, writes of {drain.lines_per_write} lines"
+        rate = f"{drain.bits_per_second // 1000} kbit/s"
+        case = f"{rate}, {cores_name}, writes of {drain.lines_per_write} lines"
         report_median("drain", f"Drain at {case} vs. the gzipped lines, s", drain.rounds, "<= 1.5")
 
 

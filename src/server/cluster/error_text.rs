@@ -93,7 +93,7 @@ fn without_v2_prefix(message: &str) -> &str {
     message.strip_prefix("failure writing points to database: ").unwrap_or(message)
 }
 
-/// Counts the parse errors with which `message` starts. Each quotes its line, whose strings may hold newlines.
+/// Counts the parse errors with which `message` starts. Each quotes a line, which may hold newlines.
 fn unparsable_line_count(message: &str) -> u64 {
     let (mut rest, mut count) = (message.as_bytes(), 0);
     while let Some(quoted) = rest.strip_prefix(b"unable to parse ") {

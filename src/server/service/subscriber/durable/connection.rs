@@ -88,7 +88,7 @@ impl<'a> Connection<'a> {
         let (mut client, watched) = self.open.take().ok_or(io::ErrorKind::NotConnected)?;
         let response =
             watched.while_moving(self.runtime, self.settings.timeout, client.send(request)).await?;
-        // An early response leaves a part of the request in the kernel, and a long one is not read to its end.
+        // An early response leaves part of the request in the kernel, and a long one is not fully read.
         if client.is_reusable().await {
             self.open = Some((client, watched));
         }

@@ -138,8 +138,8 @@ proptest! {
     ) {
         // Without a later valid line there is no witness, and the delivery waits for one.
         let invalid = invalid.into_iter().filter(|line| line + 1 < lines).collect();
-        Model { lines, invalid, rejection, body_lines_max, misconfigured_requests, faults, ..Model::default() }
-            .run();
+        let model = Model { lines, invalid, rejection, faults, ..Model::default() };
+        Model { body_lines_max, misconfigured_requests, ..model }.run();
     }
 }
 
