@@ -2,9 +2,13 @@
 
 mod alerts;
 mod continuous_query;
+mod durable_delivery;
+mod durable_links;
+mod edge_site;
 mod failing_queries;
 mod redelivery;
 mod series_limit;
 mod statistics;
 mod subscription;
+mod subscription_backlog;
 mod subscription_failures;
