@@ -62,6 +62,10 @@ pub enum Feature {
     ReadBatches,
     /// The RPC with which a replica that lacks memory has a coordinator disconnect its stalled clients.
     ShortageReports,
+    /// A delete that frees field types is also pending on the nodes that store no data.
+    WitnessTypeResets,
+    /// Reports of wrong clocks have their own limit, and the shards beyond it are no loss.
+    WrongClockQuota,
     /// `CREATE TOKEN`.
     Tokens,
     /// `GRANT APPEND`.
@@ -104,6 +108,8 @@ impl Feature {
             | Self::ExtendedFiles
             | Self::ReadBatches
             | Self::ShortageReports
+            | Self::WitnessTypeResets
+            | Self::WrongClockQuota
             | Self::Tokens
             | Self::AppendGrants
             | Self::SeriesLimits

@@ -3,12 +3,16 @@
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_model::TimeRange;
 
+/// Limit on the shards of all reports of wrong clocks together. Each such report can name every shard.
+pub(crate) const WRONG_CLOCK_SHARDS_MAX: usize = 2_500;
+
 /// The unacknowledged reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Losses {
     /// In order of id. Each lists at least one shard.
     pub reports: Vec<LossReport>,
-    /// How many reported shards did not fit. A shard that is reported again counts again.
+    /// How many reported shards did not fit, apart from those of wrong clocks. A shard that is reported
+    /// again counts again.
     pub unlisted_shards: u64,
     /// The id of the last report. Ids are never reused.
     pub last_id: u64,
@@ -91,6 +95,16 @@ impl Losses {
     pub fn count(&self) -> u64 {
         let visible = self.reports.iter().filter(|report| self.visible_shards(report).next().is_some());
         visible.count() as u64 + u64::from(self.unlisted_shards > 0)
+    }
+
+    /// Returns whether reports of wrong clocks may omit shards, which `unlisted_shards` does not count.
+    pub fn may_omit_wrong_clocks(&self) -> bool {
+        self.listed_shards(|cause| cause == LossCause::WrongClock) >= WRONG_CLOCK_SHARDS_MAX
+    }
+
+    /// Returns the number of shards in the reports with a selected cause.
+    pub(crate) fn listed_shards(&self, is_selected: impl Fn(LossCause) -> bool) -> usize {
+        self.reports.iter().filter(|report| is_selected(report.cause)).map(|report| report.shards.len()).sum()
     }
 
     /// Returns the reports that `node` has lost `shard` with its data directory. While there is one, the

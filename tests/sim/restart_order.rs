@@ -165,6 +165,8 @@ fn writes_of_a_cut_off_node_are_reported_only_if_its_clock_was_wrong() {
             let listed = cells(&node(&world, 0), "SHOW LOSS").await;
             let is_expected = if clock_ms == 0 { listed.is_empty() } else { listed.contains("wrong clock") };
             assert!(is_expected, "{clock_ms} ms, restarted: {is_restarted}: {listed}");
+            let problems = cells(&node(&world, 0), "SHOW PROBLEMS").await;
+            assert_eq!(problems.starts_with("wrong_clock warning"), clock_ms != 0, "{problems}");
             cells(&node(&world, 0), "DROP LOSS ALL").await;
             world.kill(2, false);
             start(&world, 2).await;

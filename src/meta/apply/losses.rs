@@ -5,9 +5,11 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use tidemark_engine::data::{NodeId, ShardId};
 
+use crate::loss::WRONG_CLOCK_SHARDS_MAX;
 use crate::{ClusterMeta, Feature, LossCause, LossReport, LostShard, MetaError, OwnerState};
 
-/// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
+/// Limit on the shards of all reports together, besides those of wrong clocks. It keeps them at about 1 MiB
+/// with names of ordinary length.
 const LISTED_SHARDS_MAX: usize = 10_000;
 
 /// Reports those of `shards` that are live and that no report lists for the same node and cause.
@@ -27,23 +29,30 @@ pub(super) fn add(
     now: i64,
 ) {
     let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
-    // Placement needs one such report for each node, even if the list is full.
-    let is_required = cause == LossCause::LostDataDirectory
-        && meta.supports(Feature::Operations)
+    // A wrong clock is only a warning, so its reports neither displace real losses nor overflow into one.
+    let has_quota = meta.supports(Feature::WrongClockQuota);
+    let is_warning = |cause| has_quota && cause == LossCause::WrongClock;
+    // Placement needs one report of a lost directory for each node, even if the list is full.
+    let is_required = (cause == LossCause::LostDataDirectory && meta.supports(Feature::Operations)
+        || is_warning(cause))
         && similar.clone().next().is_none();
     let mut seen: HashSet<ShardId> =
         similar.flat_map(|report| &report.shards).map(|shard| shard.id).collect();
     shards.retain(|shard| seen.insert(shard.id));
     let losses = Arc::make_mut(&mut meta.losses);
-    let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
+    let listed = losses.listed_shards(|other| is_warning(other) == is_warning(cause));
     // A node reports these for most shards, which must leave room for the other causes.
     let listed_max = match cause {
         LossCause::DroppedHints => LISTED_SHARDS_MAX / 2,
+        LossCause::WrongClock if has_quota => WRONG_CLOCK_SHARDS_MAX,
         LossCause::WrongClock => LISTED_SHARDS_MAX / 4 * 3,
         _ => LISTED_SHARDS_MAX,
     };
     let room = listed_max.saturating_sub(listed).max(usize::from(is_required));
-    losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
+    if !is_warning(cause) {
+        let unlisted = shards.len().saturating_sub(room) as u64;
+        losses.unlisted_shards = losses.unlisted_shards.saturating_add(unlisted);
+    }
     // Keep the newest shards, which are the most likely to lack writes.
     shards.sort_by_key(|shard| shard.id);
     shards.drain(..shards.len().saturating_sub(room));
@@ -199,5 +208,24 @@ mod tests {
         assert_eq!((listed, meta.losses.unlisted_shards), (LISTED_SHARDS_MAX, 8_000));
         assert!(acknowledge(&mut meta, None).is_ok());
         assert_eq!(meta.losses.count(), 0);
+    }
+
+    #[test]
+    fn wrong_clocks_have_their_own_limit_and_overflow_into_no_loss() {
+        // Returns the shards that are listed for wrong clocks and for hints, and the unlisted ones.
+        let outcome = |feature_level| {
+            let mut meta = ClusterMeta { feature_level, ..cluster(3) };
+            let shard = describe(&meta, &[ShardId(1)].into_iter().collect()).remove(0);
+            let shards =
+                |count| (0..count).map(|id| LostShard { id: ShardId(id), ..shard.clone() }).collect();
+            add(&mut meta, NodeId(1), LossCause::WrongClock, shards(8_000), 5);
+            add(&mut meta, NodeId(2), LossCause::WrongClock, shards(8_000), 5);
+            add(&mut meta, NodeId(3), LossCause::DroppedHints, shards(100), 5);
+            assert!(meta.losses.may_omit_wrong_clocks());
+            let listed = |cause| meta.losses.listed_shards(|other| other == cause);
+            (listed(LossCause::WrongClock), listed(LossCause::DroppedHints), meta.losses.unlisted_shards)
+        };
+        assert_eq!(outcome(Feature::WrongClockReports.level()), (7_500, 0, 8_600));
+        assert_eq!(outcome(Feature::WrongClockQuota.level()), (2_501, 100, 0));
     }
 }

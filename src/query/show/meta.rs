@@ -246,6 +246,9 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
         let warning = format!("{unlisted} more shards were reported, but the list was full");
         sink.message("warning", &warning).await?;
     }
+    if meta.losses.may_omit_wrong_clocks() {
+        sink.message("warning", "reports of a wrong clock may list only the newest shards").await?;
+    }
     let rows = meta.losses.reports.iter().flat_map(|report| {
         meta.loss_rows(report).into_iter().map(move |(shard, time, impact)| {
             vec![

@@ -76,6 +76,9 @@ kinds! {
         "fix any other problem, and wait for the replicas to catch up; SHOW REPLICATION lists them";
     Corruption = "corruption", Critical, "a node has a corrupt data file",
         "check the disk; other replicas repair the shard, and without any, restore it from a backup";
+    WrongClock = "wrong_clock", Warning, "a node may have accepted writes with a wrong clock",
+        "correct the clocks, review SHOW LOSS, repeat the overwrites and deletes of that time, and then \
+         acknowledge it with DROP LOSS";
     DataLoss = "data_loss", Critical, "writes may have been lost",
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
     SubscriptionDropping = "subscription_dropping", Warning, "a subscription is dropping points",
@@ -109,6 +112,7 @@ impl Kind {
     /// problem of a service does not affect replication.
     pub(crate) fn is_worth_waiting_for(problem: &Problem) -> bool {
         let others = [
+            Self::WrongClock,
             Self::DataLoss,
             Self::Corruption,
             Self::SubscriptionDropping,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_meta::admin::{Problem, counted};
-use tidemark_meta::{ClusterMeta, RaftStatus};
+use tidemark_meta::{ClusterMeta, LossCause, RaftStatus};
 
 use super::faults::{self, Fault};
 use super::kind::Kind;
@@ -46,6 +46,7 @@ pub(crate) async fn assess(overview: &Overview, monitor_database: &str) -> Asses
     let mut problems = of_nodes(overview);
     problems.extend(of_shards);
     problems.extend(of_losses(&overview.meta));
+    problems.extend(of_wrong_clocks(&overview.meta));
     problems.extend(of_series_limits(&overview.meta));
     problems.extend(of_services(overview));
     problems.sort_by_key(|problem| problem.severity);
@@ -133,7 +134,7 @@ struct NodeLosses<'a> {
 
 fn of_losses(meta: &ClusterMeta) -> Vec<Problem> {
     let mut by_node = BTreeMap::<NodeId, NodeLosses<'_>>::new();
-    for report in &meta.losses.reports {
+    for report in meta.losses.reports.iter().filter(|report| report.cause != LossCause::WrongClock) {
         let is_of_unknown_hints = meta.is_of_unknown_hints(report);
         for shard in meta.losses.visible_shards(report) {
             let losses = by_node.entry(report.node).or_default();
@@ -163,4 +164,24 @@ fn of_losses(meta: &ClusterMeta) -> Vec<Problem> {
         problems.push(Kind::DataLoss.problem(Vec::new(), cause));
     }
     problems
+}
+
+/// Nothing is known to be lost in these reports, so they are a kind of their own.
+fn of_wrong_clocks(meta: &ClusterMeta) -> impl Iterator<Item = Problem> {
+    let mut by_node = BTreeMap::<NodeId, (u64, Ranges<'_>)>::new();
+    for report in meta.losses.reports.iter().filter(|report| report.cause == LossCause::WrongClock) {
+        let (count, ranges) = by_node.entry(report.node).or_default();
+        for shard in &report.shards {
+            *count += 1;
+            ranges.add(&shard.database, &shard.retention_policy, shard.time);
+        }
+    }
+    by_node.into_iter().map(|(node, (count, ranges))| {
+        let (name, shards) = (node_name(meta, node), counted(count, "shard"));
+        let cause = format!(
+            "node {name} may have accepted writes to {shards} with a wrong clock, so overwrites and deletes \
+             may be misordered"
+        );
+        ranges.attach_to(Kind::WrongClock.problem(vec![name], cause))
+    })
 }

@@ -3,8 +3,9 @@ use std::sync::Arc;
 use futures_lite::future::block_on;
 use tidemark_engine::data::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::data::{NodeId, ShardId};
-use tidemark_meta::MetaError;
-use tidemark_meta::admin::Problem;
+use tidemark_meta::admin::{Problem, Severity};
+use tidemark_meta::apply::apply;
+use tidemark_meta::{Command, LossCause, MetaError};
 use tidemark_model::TimeRange;
 use tidemark_net::mux::handshake::HandshakeError;
 
@@ -240,4 +241,23 @@ fn only_lasting_problems_are_logged() {
     ] {
         assert_eq!(log.update(&found[..listed], seconds * 1_000_000_000), Vec::from_iter(expected));
     }
+}
+
+#[test]
+fn wrong_clock_is_a_warning_even_beside_a_loss() {
+    let with_reports = |causes: &[LossCause]| {
+        let mut overview = cluster("uuu", 3);
+        let (meta, shards) = (Arc::make_mut(&mut overview.meta), vec![ShardId(1)]);
+        let index = meta.index;
+        for &cause in causes {
+            let report = Command::ReportLoss { node: NodeId(2), cause, shards: shards.clone(), now: 5 };
+            apply(meta, &report).expect("failed to apply the command");
+        }
+        meta.index = index;
+        overview
+    };
+    check(with_reports(&[LossCause::WrongClock]), &["wrong_clock db2"]);
+    check(with_reports(&[LossCause::WrongClock, LossCause::LostWal]), &["data_loss db2", "wrong_clock db2"]);
+    let problem = &problems(&with_reports(&[LossCause::WrongClock]), "")[0];
+    assert!(problem.severity == Severity::Warning && !Kind::is_worth_waiting_for(problem));
 }

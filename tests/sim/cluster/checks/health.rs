@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use tidemark_meta::LossCause;
 use tidemark_meta::admin::node_name;
 use tidemark_query::result::Cell;
 
@@ -84,7 +85,8 @@ fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[us
     ids.iter().any(|id| meta.node(*id).is_none())
         || problems.iter().any(|(kind, names)| match kind.as_str() {
             "fenced" | "isolated" => true,
-            "data_loss" | "corruption" | "shards_unavailable" | "shards_under_replicated" => false,
+            "data_loss" | "wrong_clock" | "corruption" => false,
+            "shards_unavailable" | "shards_under_replicated" => false,
             "node_unreachable" if may_blame_peer => true,
             _ => names.split(',').any(is_affected),
         })
@@ -139,19 +141,25 @@ async fn check_recovered(run: &Run, random: &mut Random) -> Verdict {
         run.observe_metadata();
         let audit = run.audit.borrow();
         let is_corrupt = audit.meta.live_shards().any(|(_, shard)| audit.is_beyond_repair(shard));
-        let has_loss = !audit.meta.losses.reports.is_empty();
+        let causes = || audit.meta.losses.reports.iter().map(|report| report.cause);
+        let has_loss = causes().any(|cause| cause != LossCause::WrongClock);
+        let has_wrong_clock = causes().any(|cause| cause == LossCause::WrongClock);
         let is_allowed = |kind: &String| match kind.as_str() {
             "data_loss" => has_loss,
+            "wrong_clock" => has_wrong_clock,
             "corruption" | "shards_unavailable" => is_corrupt,
             _ => false,
         };
         let is_missing = |is_wrong: bool, kind: &str| is_wrong && !kinds.iter().any(|it| it == kind);
         if !kinds.iter().all(is_allowed)
             || is_missing(has_loss, "data_loss")
+            || is_missing(has_wrong_clock, "wrong_clock")
             || is_missing(is_corrupt, "corruption")
         {
-            let node = node + 1;
-            return Err(format!("node {node} lists {kinds:?} (loss: {has_loss}, corruption: {is_corrupt})"));
+            let (node, causes) = (node + 1, Vec::from_iter(causes()));
+            return Err(format!(
+                "node {node} lists {kinds:?} (losses: {causes:?}, corruption: {is_corrupt})"
+            ));
         }
     }
     Ok(())
