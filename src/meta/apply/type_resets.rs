@@ -6,13 +6,19 @@ use std::sync::Arc;
 
 use tidemark_engine::data::{NodeId, ShardGroupId, Version};
 
-use crate::{ClusterMeta, Feature};
+use crate::{ClusterMeta, Feature, NodeInfo};
 
-/// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
+/// Returns whether `node` is made to forget freed types. Any node that coordinates writes caches types.
+fn forgets_types(meta: &ClusterMeta, node: &NodeInfo) -> bool {
+    node.is_data || meta.supports(Feature::WitnessTypeResets)
+}
+
+/// Extends the newest delete to all nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
     let Some(mut delete) = meta.pending_deletes.pop() else { return };
     if delete.target.frees_types(meta) {
-        delete.remaining = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+        delete.remaining =
+            meta.nodes.iter().filter(|node| forgets_types(meta, node)).map(|node| node.id).collect();
     }
     meta.pending_deletes.push(delete);
 }
@@ -31,7 +37,9 @@ pub(super) fn record_applied(meta: &mut ClusterMeta, id: u64, nodes: &[NodeId]) 
 
 /// Makes a rolled-back node check its types in the groups where deletes may have freed some.
 pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
-    if !meta.supports(Feature::SchemaChanges) || !meta.node(node).is_some_and(|info| info.is_data) {
+    if !meta.supports(Feature::SchemaChanges)
+        || !meta.node(node).is_some_and(|info| forgets_types(meta, info))
+    {
         return;
     }
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);

@@ -11,8 +11,11 @@ const HAVE: (&str, &str) = ("has", "have");
 pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
     let (raft, mut reasons) = (overview.raft(), Vec::new());
     if raft.voter_sets == [[Some(node)]] {
-        reasons
-            .push("it is the only voter; grow the cluster to three nodes, or accept the outage".to_owned());
+        reasons.push(
+            "it is the only voter; grow the cluster to three nodes, of which one may be a witness, or \
+             accept the outage"
+                .to_owned(),
+        );
     } else if !raft
         .has_majority(|voter| voter != node && overview.working(voter).is_some_and(|it| it.raft.can_vote))
     {

@@ -176,8 +176,8 @@ impl Deletes {
     }
 
     /// Sends a delete to the reachable nodes that hold none of its shards, if the delete frees field types.
-    /// Those nodes cache field types for the writes that they coordinate. From feature level 4, `holders`
-    /// then includes all data nodes.
+    /// Those nodes cache field types for the writes that they coordinate. `holders` then includes all data
+    /// nodes from feature level 4, and all nodes from level 6.
     async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let meta = self.cores.view().current();
         if !target.frees_types(&meta) {
