@@ -58,7 +58,6 @@ impl Config {
         let intervals = [
             (retention.enabled, retention.check_interval, "retention.check-interval"),
             (precreation.enabled, precreation.check_interval, "shard-precreation.check-interval"),
-            (precreation.enabled, precreation.advance_period, "shard-precreation.advance-period"),
             (monitor.store_enabled, monitor.store_interval, "monitor.store-interval"),
             (queries.enabled, queries.run_interval, "continuous_queries.run-interval"),
             (self.subscriber.enabled, self.subscriber.http_timeout, "subscriber.http-timeout"),

@@ -37,8 +37,17 @@ pub(super) fn is_isolated(
 
 pub(super) fn is_cut_off(meta: &ClusterMeta, has_lease: bool, lost_peers: usize) -> bool {
     // When an only voter fails, all other nodes lose their leases, and none is a better choice than another.
-    let has_one_voter = meta.nodes.iter().filter(|node| node.is_meta).count() < REDUNDANT_VOTERS_MIN;
-    !has_lease && lost_peers > usize::from(has_one_voter)
+    !has_lease && lost_peers > usize::from(has_one_voter(meta))
+}
+
+/// Returns whether the failure of one node can leave the others without a majority.
+pub(crate) fn has_one_voter(meta: &ClusterMeta) -> bool {
+    meta.nodes.len() > 1 && meta.nodes.iter().filter(|node| node.is_meta).count() < REDUNDANT_VOTERS_MIN
+}
+
+/// Returns whether a node without the lease has lost only the one voter, so that no other is a better choice.
+pub(crate) fn has_lost_only_voter(cores: &Cores) -> bool {
+    has_one_voter(&cores.view().current()) && cores.cluster_progress().unreachable.len() == 1
 }
 
 /// Returns the Raft leader, or `None` if this node is not in contact with one.
