@@ -97,7 +97,7 @@ pub(crate) async fn prepare<D: DataSource>(
         _ => None,
     };
     let time_name = compiled.time_name;
-    Ok((plan, Annotations { time_name, advice, may_have_new_types, warning: None, untyped_fill }))
+    Ok((plan, Annotations { time_name, advice, may_have_new_types, warning: bound.warning, untyped_fill }))
 }
 
 /// Returns whether InfluxQL may give a subquery's column another type: that of a quotient, or of a column

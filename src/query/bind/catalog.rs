@@ -22,6 +22,7 @@ pub(crate) trait SchemaSource {
     fn policy_of(&self, measurement: &Measurement) -> Result<PolicyName>;
     fn all_policies(&self, database: &str) -> Result<Vec<PolicyName>>;
     fn groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
+    fn typed_groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
     fn query<'a>(
         &'a self,
         policy: &'a PolicyName,
@@ -40,6 +41,10 @@ impl<D: DataSource> SchemaSource for D {
 
     fn groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
         self.group_ranges(policy, time)
+    }
+
+    fn typed_groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
+        self.typed_ranges(policy, time)
     }
 
     fn query<'a>(

@@ -8,6 +8,7 @@
 //! - [`scalars`] binds casts and functions of time, and [`series`] computed tags and SORDER BY.
 //! - [`numbers`] has the rules for quotients and NaN, in which the dialects differ.
 //! - [`advice`] explains the mistakes that InfluxDB's clauses must accept, and [`quirks`] misleading results.
+//! - [`skipped_values`] warns of a field that has two types in one shard group.
 //!
 //! No later stage reads a schema to interpret a name. A column keeps its name only as the key for storage.
 
@@ -27,6 +28,7 @@ pub(crate) mod scan_filter;
 mod scope;
 mod select;
 mod series;
+mod skipped_values;
 pub(crate) mod tree;
 pub(crate) mod types;
 mod wildcards;

@@ -80,6 +80,7 @@ impl Scope<'_> {
         }
         if cast.is_none() {
             self.check_copied(name, in_range, role)?;
+            self.record_read(name, in_range);
         }
         // The type of an earlier range must not hide the current values.
         if cast.is_none()

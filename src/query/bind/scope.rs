@@ -42,6 +42,8 @@ pub(super) struct Binder<'a> {
     pub error: OnceCell<QueryError>,
     /// Whether a subquery has turned out to be a join, which makes the whole statement extended.
     pub has_joining_subquery: &'a Cell<bool>,
+    /// The warning about the first field whose values are not all read.
+    pub warning: OnceCell<String>,
     /// `None` unless the client asked for advice.
     pub advice: Option<RefCell<Vec<Advice>>>,
 }
@@ -75,6 +77,8 @@ pub(super) struct Scope<'a> {
     /// The fields that the current column or clause compares with a fitting type.
     pub matched_fields: HashSet<Typed>,
     pub mismatches: Vec<Mismatch>,
+    /// The fields that are read without a cast, although no one type covers their values.
+    pub partly_read: BTreeSet<String>,
     /// The first error of an operator in the current column, and of a function's argument in any column.
     pub operator_error: Option<QueryError>,
     pub argument_error: Option<QueryError>,
@@ -195,6 +199,7 @@ impl<'a> Scope<'a> {
             hidden_fields: HashMap::new(),
             matched_fields: HashSet::new(),
             mismatches: Vec::new(),
+            partly_read: BTreeSet::new(),
             operator_error: None,
             argument_error: None,
         }
@@ -238,7 +243,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Extends a subquery's or this query's range by what transformations and shifts here and above read.
-    fn read_range(&self, own: (i64, i64)) -> (i64, i64) {
+    pub(super) fn read_range(&self, own: (i64, i64)) -> (i64, i64) {
         let (select, (start, end)) = (self.select, self.outer.map_or(own, |outer| outer.read_range(own)));
         let is_inherited = if select.ascending { own.0 == select.start } else { own.1 == select.end };
         let mut windows = Windows { start, end, ..select.windows() };

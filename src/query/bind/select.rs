@@ -24,6 +24,8 @@ pub(crate) struct BoundStatement {
     pub select: BoundSelect,
     /// The likely mistakes, if the client asked for them.
     pub advice: Vec<String>,
+    /// Set if the statement skips values that a shard group has in a second type.
+    pub warning: Option<String>,
     /// The first type error in an extension. The statement must not run if there is one.
     pub type_error: Option<QueryError>,
     _memory: Reservation<QueryContext>,
@@ -48,13 +50,15 @@ pub(crate) async fn bind(
             context,
             memory: RefCell::new(Reservation::new(context)),
             error: Default::default(),
+            warning: Default::default(),
             has_joining_subquery: &has_join,
             advice: wants_advice.then(RefCell::default),
         };
         let (select, _) = bind_level(&binder, &compiled, None).await?;
         let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
         let advice = advice.into_iter().map(|advice| advice.message).collect();
-        Ok(BoundStatement { compiled, select, advice, type_error: binder.error.into_inner(), _memory })
+        let (warning, type_error) = (binder.warning.into_inner(), binder.error.into_inner());
+        Ok(BoundStatement { compiled, select, advice, warning, type_error, _memory })
     };
     let dialect = Dialect::of(statement);
     let refusal = match bind_in(dialect).await {
@@ -120,6 +124,9 @@ fn bind_level<'a>(
         }
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
+        }
+        if !scope.partly_read.is_empty() && binder.warning.get().is_none() {
+            Box::pin(scope.warn_of_skipped_values()).await?;
         }
         if scope.wants_advice() {
             Box::pin(scope.advise_on_clauses()).await;

@@ -141,6 +141,9 @@ impl<'a> Scope<'a> {
                     let is_read_here = |it: Type| it.is_convertible(kind) || !self.reads_each_type();
                     self.check_copied(name, self.types_in_range(name, None).filter(is_read_here), role)?;
                 }
+                if !self.reads_each_type() {
+                    self.record_read(name, self.types_in_range(name, None));
+                }
                 let kept_name = remaining.pop().map(|(name, _)| name);
                 out.push(Field { expr, alias: kept_name.or(function.map(|_| format!("{prefix}_{name}"))) });
             }

@@ -169,12 +169,13 @@ async fn add_rows<D: DataSource, W: PointWriter>(
             context.query.consume_cpu_budget(SERIES_NS).await?;
         }
     }
-    annotations.warning = types.and_then(|it| it.truncated).map(|name| {
+    let truncation = types.and_then(|it| it.truncated).map(|name| {
         format!(
             "{name} was truncated in the shard groups that already store it as an integer; to keep its \
              fraction there, write it under another name, or use DROP FIELD first"
         )
     });
+    annotations.warning = annotations.warning.or(truncation);
     Ok(annotations)
 }
 

@@ -60,6 +60,11 @@ pub trait DataSource {
     /// Returns the time ranges of the shard groups that overlap `time`, in ascending order.
     fn group_ranges(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
 
+    /// Like [`group_ranges`](Self::group_ranges), for the groups in which writes admit one type per field.
+    fn typed_ranges(&self, _: &PolicyName, _: TimeRange) -> Vec<TimeRange> {
+        Vec::new()
+    }
+
     /// Returns the number of shards that overlap `time`, for EXPLAIN.
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64;
 

@@ -431,6 +431,10 @@ impl DataSource for FanOut {
         ranges
     }
 
+    fn typed_ranges(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
+        self.group_ranges(policy, time)
+    }
+
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {
         self.policy_for_planning(policy)
             .iter()
