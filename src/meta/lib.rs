@@ -43,7 +43,8 @@ pub mod width;
 mod write_limits;
 
 pub use self::raft::{
-    Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
+    Leader, MetaStore, MetaUpdate, NoTransport, PROPOSAL_TIMEOUT, ProposalResult, RaftRpc, RaftStatus,
+    RaftTransport,
 };
 pub use backup_point::BackupPoint;
 pub use catch_up::{CatchUp, ExistingResults};

@@ -104,6 +104,77 @@ fn mixed_type_field_is_read_by_type_precedence() {
 }
 
 #[test]
+fn query_warns_only_if_it_skips_a_second_type_within_a_shard_group() {
+    let simulation = Simulation::new(1);
+    let sim = simulation.clone();
+    simulation.block_on(async move {
+        let node = Node::start(&sim, &SimDisk::new(1), CORES).await.expect("failed to start the node");
+        node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+        let line = |week: i64| format!("m w=1,v={} {}\n", if week < 2 { "true" } else { "1i" }, week * WEEK);
+        node.write(0, &String::from_iter((0..7).map(line))).await.expect("write failed");
+        let warning = async |statement: &str| {
+            let result = node.query(0, statement).await.expect("query failed");
+            String::from_iter(result.messages.into_iter().map(|(_, text)| text))
+        };
+        write_skipping_type_check(&node, 3 * WEEK + 1, Value::Float(0.5)).await;
+        assert_eq!(warning("SELECT v FROM m").await, "", "numbers are cast, and other groups are ordinary");
+        write_skipping_type_check(&node, 4 * WEEK + 1, Value::String(b"hidden".to_vec())).await;
+        for (statement, warns) in [
+            ("SELECT v FROM m", true),
+            ("SELECT * FROM /m/", true),
+            ("SELECT count(v) INTO n FROM m", true),
+            ("SELECT max(v) FROM (SELECT v FROM m WHERE time > 4w - 1h)", true),
+            ("SELECT v FROM m WHERE time < 3w", false),
+            ("SELECT v::float, v::string FROM m", false),
+            ("SELECT w FROM m WHERE v = 'hidden'", false),
+        ] {
+            let text = warning(statement).await;
+            assert!(
+                if warns { text.contains("select v::string") } else { text.is_empty() },
+                "{statement}: {text}"
+            );
+        }
+    });
+}
+
+#[test]
+fn node_without_the_lease_brings_no_freed_type_back() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        // Each node is the authority of one of the groups.
+        let lines = |value| String::from_iter((0..3).map(|week| format!("k v={value} {}\n", week * WEEK)));
+        let first = node(&world, 0);
+        assert!(accepts(&first, 0, &lines("1i")).await);
+        world.partition(&world.links_of(2), cells(&first, "DROP MEASUREMENT k")).await;
+        // It can still respond, but gets no lease.
+        let one_sided = async {
+            first.write(0, &lines("1.5")).await.expect("write failed");
+            let _ = node(&world, 2).write(0, &lines("2.5")).await;
+        };
+        world.refuse_calls_to(0, &[2], world.refuse_calls_to(1, &[2], one_sided)).await;
+        world.simulation.runtime().sleep(Duration::from_secs(15)).await;
+        for index in 0..NODES {
+            assert!(accepts(&node(&world, index), 0, &lines("3.5")).await, "node {index}");
+            assert!(!accepts(&node(&world, index), 0, &lines("4i")).await, "node {index}");
+        }
+    });
+}
+
+#[test]
+fn racing_clients_get_one_type_although_a_node_has_just_failed() {
+    for failed in 0..NODES {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let [first, second] = [1, 2].map(|offset| node(&world, (failed + offset) % NODES));
+            let race = zip(first.write(0, "k v=1i 1"), second.write(0, "k v=true 2"));
+            let results = world.partition(&world.links_of(failed), race).await;
+            let ((Ok(()), Err(error)) | (Err(error), Ok(()))) = &results else { panic!("{results:?}") };
+            assert!(error.to_string().contains("type conflict"), "{error}");
+        });
+    }
+}
+
+#[test]
 fn write_racing_a_drop_leaves_no_orphaned_field_type() {
     simulate_cluster(async |world| {
         for node_index in 0..NODES {

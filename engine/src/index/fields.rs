@@ -3,7 +3,7 @@
 //! [`FieldTypes`] is a per-core cache. It stores only types confirmed by the group's
 //! [`FieldTypeAuthority`](super::type_authority::FieldTypeAuthority), the one core that assigns types to the
 //! group's new fields. The first type to arrive there wins. A cached type is therefore final until the group
-//! or the field is dropped, or the measurement loses its last series.
+//! or the field is dropped, the measurement loses its last series, or another node's type replaces it.
 //!
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
@@ -90,17 +90,17 @@ impl<'a> GroupPin<'a> {
         Self { types, group }
     }
 
-    /// Caches the types of all fields in `batch`. `fetch` requests types from the field type authority.
+    /// Caches the types of all fields in `batches`. `fetch` requests types from the field type authority.
     /// Returns whether it refused any, because the group is full.
     pub async fn fetch_unknown<E, F: Future<Output = Result<Vec<FieldDefinition>, E>>>(
         &self,
-        batch: &Batch,
+        batches: &[&Batch],
         fetch: impl Fn(Vec<FieldDefinition>) -> F,
     ) -> Result<bool, E> {
         loop {
             let mut is_full = false;
             let invalidation_count = self.types.borrow().invalidation_count;
-            let unknown = self.types.borrow().unknown_fields(self.group, batch);
+            let unknown = self.types.borrow().unknown_fields(self.group, batches);
             for requested in unknown {
                 let resolved = fetch_types(self.types, || fetch(requested.clone())).await?;
                 is_full |= resolved.len() < requested.len();
@@ -179,25 +179,40 @@ impl FieldTypes {
         })
     }
 
-    /// Returns the fields of a batch that are not cached, in batch order. The caller must request their types
-    /// from the field type authority.
-    pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
+    /// Returns the fields of `batches` that are not cached, in batch order. The caller must request their
+    /// types from the field type authority.
+    pub fn unknown_fields<'a>(&self, group: ShardGroupId, batches: &[&'a Batch]) -> UnknownFields<'a> {
+        self.select_fields(group, batches, |cached, _| cached.is_none())
+    }
+
+    /// Returns the fields of `batches` that are cached with another type, each with its type in the batch.
+    pub fn conflicting_fields<'a>(&self, group: ShardGroupId, batches: &[&'a Batch]) -> UnknownFields<'a> {
+        self.select_fields(group, batches, |cached, input| cached.is_some_and(|cached| cached != input))
+    }
+
+    /// Returns the first occurrence of each field whose cached type and type in the batch are selected.
+    fn select_fields<'a>(
+        &self,
+        group: ShardGroupId,
+        batches: &[&'a Batch],
+        is_selected: impl Fn(Option<FieldType>, FieldType) -> bool,
+    ) -> UnknownFields<'a> {
         let group = self.of_group(group);
-        let mut unknown = Vec::new();
+        let mut selected = Vec::new();
         let mut seen: HashSet<(&[u8], &[u8])> = HashSet::new();
-        for at in 0..batch.layout_count() as u32 {
-            let layout = batch.layout(at);
-            let cached_fields = group.and_then(|group| group.get(layout.measurement()));
-            for (field_type, name) in layout.fields() {
-                if cached_fields.is_some_and(|cached_fields| cached_fields.contains_key(name)) {
-                    continue;
-                }
-                if seen.insert((layout.measurement(), name)) {
-                    unknown.push((layout.measurement(), name, field_type));
+        for &batch in batches {
+            for at in 0..batch.layout_count() as u32 {
+                let layout = batch.layout(at);
+                let cached_fields = group.and_then(|group| group.get(layout.measurement()));
+                for (field_type, name) in layout.fields() {
+                    let cached = cached_fields.and_then(|fields| fields.get(name)).map(|it| it.field_type);
+                    if is_selected(cached, field_type) && seen.insert((layout.measurement(), name)) {
+                        selected.push((layout.measurement(), name, field_type));
+                    }
                 }
             }
         }
-        UnknownFields(unknown.into_iter())
+        UnknownFields(selected.into_iter())
     }
 
     /// Caches definitions confirmed by the field type authority.
@@ -208,6 +223,12 @@ impl FieldTypes {
     /// Caches definitions that this core has made durable.
     pub(super) fn insert_journaled(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         self.insert_as(group, definitions, true);
+    }
+
+    /// Like [`insert_journaled`](Self::insert_journaled), for definitions that supersede earlier ones.
+    pub(super) fn replace(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
+        self.removal_count += 1;
+        self.insert_journaled(group, definitions);
     }
 
     fn insert_as(&mut self, group: ShardGroupId, definitions: &[FieldDefinition], is_journaled: bool) {
@@ -458,13 +479,13 @@ mod tests {
         let mut authority = FieldTypes::default();
         let mut cache = FieldTypes::default();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
-        let unknown: Vec<_> = cache.unknown_fields(GROUP, &batch).flatten().collect();
+        let unknown: Vec<_> = cache.unknown_fields(GROUP, &[&batch]).flatten().collect();
         assert_eq!(unknown.len(), 2, "each field is requested once, with its first type");
         let resolved = authority.resolve(GROUP, &unknown);
         assert_eq!(resolved.len(), 2);
         authority.insert(GROUP, &resolved);
         cache.insert(GROUP, &resolved);
-        assert!(cache.unknown_fields(GROUP, &batch).is_empty());
+        assert!(cache.unknown_fields(GROUP, &[&batch]).is_empty());
         let check = cache.check(GROUP, &batch);
         assert_eq!(check.rejected_layouts, [false, false, true]);
         assert_eq!((check.first_rejected_row, check.rejected_rows), (2, 1));
@@ -492,7 +513,7 @@ mod tests {
         let mut types = FieldTypes::default();
         let (float, text) = (Value::Float(1.0), Value::String(b"x".to_vec()));
         let mixed = batch(&[("v", float.clone()), ("v", text), ("w", float)]);
-        types.insert(GROUP, &types.unknown_fields(GROUP, &mixed).next().unwrap());
+        types.insert(GROUP, &types.unknown_fields(GROUP, &[&mixed]).next().unwrap());
         let check = types.check(GROUP, &mixed);
         assert_eq!((check.first_rejected_row, check.rejected_rows), (1, 1));
         let filtered = mixed.without_layouts(&check.rejected_layouts);
@@ -550,13 +571,13 @@ mod tests {
     fn dropped_measurement_can_be_recreated_with_new_types() {
         let mut types = FieldTypes::default();
         let float = batch(&[("v", Value::Float(1.0))]);
-        types.insert(GROUP, &types.unknown_fields(GROUP, &float).next().unwrap());
+        types.insert(GROUP, &types.unknown_fields(GROUP, &[&float]).next().unwrap());
         let integer = batch(&[("v", Value::Integer(1))]);
         assert_eq!(types.check(GROUP, &integer).rejected_rows, 1);
         types.remove_measurement(GROUP, b"m");
         assert!(types.fields(GROUP, b"m").is_none());
         assert_eq!(types.check(GROUP, &integer).rejected_rows, 0);
-        types.insert(GROUP, &types.unknown_fields(GROUP, &integer).next().unwrap());
+        types.insert(GROUP, &types.unknown_fields(GROUP, &[&integer]).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
     }
 }

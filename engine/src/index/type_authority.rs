@@ -1,8 +1,8 @@
 //! The field type authority. One core per shard group assigns field types and persists them in the journal
 //! `data/<group>/fields`.
 //!
-//! The first type to arrive for a field wins. Once assigned, the type never changes while the field exists.
-//! Each journal record adds definitions, or removes a measurement or some of its fields:
+//! The first type to arrive for a field wins. It changes only if another node's type replaces it. Each
+//! journal record adds or replaces definitions, or removes a measurement or some of its fields:
 //!
 //!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
 //!     u8 1 removal:     measurement (the rest of the record)
@@ -107,6 +107,15 @@ impl<D: Disk> FieldTypeAuthority<D> {
                 return Ok(resolved);
             }
         }
+    }
+
+    /// Durably sets the types of these fields, whatever they were.
+    pub(crate) async fn replace(&self, group: ShardGroupId, definitions: &[FieldDefinition]) -> Result<()> {
+        let _guard = self.lock.lock().await;
+        let _pin = self.load_locked(group).await?;
+        self.journal(group).await?.append(&definitions_to_bytes(definitions)).await?;
+        self.types.borrow_mut().replace(group, definitions);
+        Ok(())
     }
 
     /// Loads a group's journaled types into the cache and pins them. Any core may call this.

@@ -28,7 +28,7 @@ impl<D: Disk> Store<D> {
         register: impl Fn(Vec<FieldDefinition>) -> F,
     ) -> Result<WriteOutcome> {
         let pin = GroupPin::new(&self.0.fields, write.group);
-        let is_full = pin.fetch_unknown(&write.batch, register).await?;
+        let is_full = pin.fetch_unknown(&[&write.batch], register).await?;
         let has_conflict = self.0.fields.borrow().check(write.group, &write.batch).rejected_rows > 0;
         Ok(if has_conflict || is_full {
             self.remove_type_conflicts(write, is_full)
@@ -39,7 +39,7 @@ impl<D: Disk> Store<D> {
 
     /// Returns the fields in `batch` whose types this core does not know.
     pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
-        self.0.fields.borrow().unknown_fields(group, batch)
+        self.0.fields.borrow().unknown_fields(group, &[batch])
     }
 
     /// Assigns types to fields and returns the effective definitions in request order. The first type
@@ -66,6 +66,17 @@ impl<D: Disk> Store<D> {
             return Err(error);
         }
         self.stop_on_write_error(self.0.type_authority.register(group, &requested, bytes_max).await)
+    }
+
+    /// Durably gives fields other types, in one step. Stored values keep theirs.
+    ///
+    /// Call this on the core that is the group's field type authority, and then
+    /// [`evict_field_types`](Self::evict_field_types) on the others.
+    pub async fn replace_field_types(&self, group: ShardGroupId, types: &[FieldDefinition]) -> Result<()> {
+        if let Some(error) = self.read_only_error() {
+            return Err(error);
+        }
+        self.stop_on_write_error(self.0.type_authority.replace(group, types).await)
     }
 
     /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.

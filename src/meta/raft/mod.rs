@@ -40,6 +40,7 @@ use super::lease::Grants;
 use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
+pub use proposals::PROPOSAL_TIMEOUT;
 use recovery::Recovery;
 use snapshot_transfer::{Assembler, Received};
 pub use status::RaftStatus;

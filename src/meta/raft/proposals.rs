@@ -11,7 +11,7 @@ use super::state_machine::{ProposalId, StateMachine};
 use crate::{Command, Outcome};
 
 /// How long a proposal waits to be committed. Matches the timeout of InfluxDB clusters.
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A forwarded proposal is resent if it has no result after this long.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);

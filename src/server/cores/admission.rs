@@ -156,6 +156,12 @@ impl Cores {
         self.has_lease() && self.runtime().monotonic_ns() >= self.admission().steady_from_ns.get(0)
     }
 
+    /// Returns for how long every renewal of the lease has failed.
+    pub(crate) fn renewals_failing_for(&self) -> Duration {
+        let since_ns = self.admission().wait_until_ns.get(0).saturating_sub(LEASE_WAIT_MAX.as_nanos() as u64);
+        Duration::from_nanos(self.runtime().monotonic_ns().saturating_sub(since_ns))
+    }
+
     /// Like [`has_lease`](Self::has_lease), but waits briefly if a renewal is expected.
     pub(crate) async fn confirm_lease(&self) -> bool {
         let (admission, runtime) = (self.admission(), self.runtime());

@@ -77,6 +77,15 @@ impl Cores {
         payload!(self.call(core, CoreRequest::JournaledTypes(group)).await?, Types)
     }
 
+    /// Gives fields other types on all cores. The other cores then fetch them from the one that decides.
+    pub(crate) async fn replace_types(&self, group: ShardGroupId, types: Vec<FieldDefinition>) -> Result<()> {
+        let authority = placement::type_authority_core(group, self.count());
+        self.execute(authority, CoreRequest::ReplaceTypes(group, types)).await?;
+        let others = (0..self.count()).filter(|core| *core != authority);
+        let evictions = others.map(|core| self.execute(core, CoreRequest::EvictTypes(group)));
+        join_all(evictions.collect()).await.into_iter().collect()
+    }
+
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
     /// first, because other cores would otherwise fetch them from it again. `None` selects all fields.
     pub(crate) async fn drop_field_types(

@@ -17,8 +17,6 @@ pub struct ClusterProgress {
     pub watermark: u64,
     /// Every serving replica on this node has all writes with a lower timestamp.
     pub complete_until: u64,
-    /// Whether this node knows a leader, which implies that it is not in a minority partition.
-    pub has_leader: bool,
     /// The nodes that have a replica that is not current.
     pub behind: Vec<NodeId>,
     /// The state of each node's replicas. A node that is not listed is assumed to be current.

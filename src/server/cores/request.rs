@@ -49,6 +49,8 @@ pub enum CoreRequest {
     },
     /// Like `KnownFields`, for all fields of the group.
     JournaledTypes(ShardGroupId),
+    /// Gives fields other types. Sent to the shard group's type authority core.
+    ReplaceTypes(ShardGroupId, Vec<FieldDefinition>),
     /// Empties the cache of a group's field types. Sent to every core.
     EvictTypes(ShardGroupId),
     /// Records the timestamp of an applied delete that freed field types. Core 0 only.
@@ -369,6 +371,7 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::JournaledTypes(_)
+            | Self::ReplaceTypes(..)
             | Self::EvictTypes(_)
             | Self::SaveTypeReset(_)
             | Self::ForgetMeasurement { .. }

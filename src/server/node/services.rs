@@ -244,8 +244,7 @@ pub async fn attach_to_cluster<D: Disk>(
             runs_continuous_queries: config.continuous_queries.enabled,
         };
         runtime.spawn(Priority::Control, decommissioner.run());
-        runtime
-            .spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta, config.nodes.move_rate.0));
+        runtime.spawn(Priority::Control, reconcile::run(cores.clone(), nodes, config.nodes.move_rate.0));
         executor.meta_changed();
     }
     Ok(hints)

@@ -9,7 +9,8 @@ use tidemark_engine::data::{DatabaseId, NodeId, ShardGroupId, Version};
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, Command, MetaError};
+use tidemark_influxql::display::rfc3339;
+use tidemark_meta::{ClusterMeta, Command, MetaError, PROPOSAL_TIMEOUT};
 use tidemark_runtime::PlainError;
 
 use super::replicas::LocalReplica;
@@ -60,6 +61,14 @@ impl LocalReplica for LocalCores {
     }
 
     async fn create_group(&self, group: NewGroup<'_>, nodes: Option<&dyn Nodes>) -> Result<(), MetaError> {
+        let unavailable = |reason: &str| {
+            let time = rfc3339(group.timestamp);
+            MetaError::Unavailable(format!("failed to create the shard group for {time}: {reason}"))
+        };
+        // The other points of the write wait for this, and clients give up before a proposal times out.
+        if self.cores.renewals_failing_for() > PROPOSAL_TIMEOUT {
+            return Err(unavailable("this node cannot reach a majority of the voters"));
+        }
         let shards_per_node = match self.shards_per_node {
             0 => Box::pin(width::choose(&self.cores, nodes, &group)).await,
             configured => configured,
@@ -75,7 +84,10 @@ impl LocalReplica for LocalCores {
             shards_per_node,
             unreachable,
         };
-        self.cores.propose(command).await.map(|_| ())
+        match self.cores.propose(command).await {
+            Err(MetaError::Unavailable(reason)) => Err(unavailable(&reason)),
+            outcome => outcome.map(drop),
+        }
     }
 
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError> {
@@ -85,6 +97,10 @@ impl LocalReplica for LocalCores {
             self.known_index.set(self.known_index.get().max(current));
         }
         Ok(())
+    }
+
+    async fn confirm_lease(&self) -> bool {
+        self.cores.confirm_lease().await
     }
 
     async fn refresh_metadata(&self) {
@@ -112,6 +128,23 @@ impl LocalReplica for LocalCores {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, PlainError> {
         field_types::assign_types(&self.cores, nodes, group, requested).await
+    }
+
+    async fn assign_locally(
+        &self,
+        nodes: &dyn Nodes,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
+        field_types::assign_locally(&self.cores, nodes, group, requested).await
+    }
+
+    async fn replace_types(
+        &self,
+        group: ShardGroupId,
+        types: Vec<FieldDefinition>,
+    ) -> Result<(), PlainError> {
+        self.cores.replace_types(group, types).await.map_err(PlainError::new)
     }
 
     async fn local_types(

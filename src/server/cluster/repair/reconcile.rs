@@ -10,7 +10,7 @@ use futures_lite::future::{or, yield_now};
 use tidemark_engine::data::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
-use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};
+use tidemark_meta::{ClusterMeta, Command, LossCause};
 use tidemark_runtime::{PlainError, Priority};
 
 use super::anti_entropy::AntiEntropy;
@@ -48,7 +48,6 @@ struct Inbox {
 struct Reconciler {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
-    meta_store: MetaStore,
     tracker: Tracker,
     anti_entropy: AntiEntropy,
     inbox: Rc<Inbox>,
@@ -58,14 +57,13 @@ struct Reconciler {
 }
 
 /// Runs on core 0 until shutdown. `move_rate` is in bytes per second, and 0 means no limit.
-pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore, move_rate: u64) {
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, move_rate: u64) {
     let (runtime, tracker) = (cores.runtime().clone(), Tracker::new(NodeId(cores.node())));
     let (inbox, anti_entropy) = (Rc::<Inbox>::default(), AntiEntropy::new(cores.clone(), Rc::clone(&nodes)));
     let mut reconciler = Reconciler {
         joins: Joins::new(cores.clone(), Rc::clone(&nodes), move_rate),
         cores,
         nodes,
-        meta_store,
         tracker,
         anti_entropy,
         inbox: Rc::clone(&inbox),
@@ -132,8 +130,7 @@ impl Reconciler {
             let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
             self.cores.report_loss(node, LossCause::RolledBack, shards);
         }
-        let has_leader = self.meta_store.leader() != Leader::Unknown;
-        let mut progress = ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress };
+        let mut progress = ClusterProgress { unreachable: self.unreachable(&meta), ..progress };
         progress.record_contacts(&self.cores.cluster_progress(), self.nodes.local_id(), self.now_ns());
         self.publish(progress).await;
         let mut by_core = vec![Vec::new(); self.cores.count()];

@@ -1,21 +1,23 @@
 //! Assigns the types of new fields. Each shard group has one node as its field type authority, and the first
 //! type to reach that node wins.
 //!
-//! The authority first asks its peers for the types that they know, because a previous authority may already
-//! have assigned one. It assigns nothing while it knows of no Raft leader, because another node may have
-//! taken over its role. The role can also move during a short restart, so the authority catches up with the
-//! metadata and confirms its role before it assigns a type.
+//! For a field that it does not know, the authority first asks the other data nodes, because a previous
+//! authority may already have assigned a type. It assigns nothing without the metadata lease, because it may
+//! have missed a delete or lost its role. The role can also move during a short restart, so the authority
+//! catches up with the metadata and confirms its role before it assigns a type.
 //!
 //! A peer that does not respond may know a type. The authority therefore registers each type on a majority of
 //! the group's *holders*, the nodes that own one of its shards, so that the next authority finds it among any
 //! majority. Only holders are used, because only they are certain to apply the deletes that free types.
 //!
 //! Types only decide which writes are accepted, and the engine stores values of any type. So if no majority
-//! responds, the type is assigned anyway: refusing would stop all writes to a new shard group.
+//! responds, the type is assigned anyway: refusing would stop all writes to a new shard group. For the same
+//! reason, a coordinator that can use no authority [assigns types itself](assign_locally).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hashbrown::HashMap;
 use tidemark_engine::data::binary::{decode_prefix, encode};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::index::fields::FieldDefinition;
@@ -34,24 +36,24 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The memory limit per core for listing the stored fields of the measurements in one request.
 const SCHEMA_BYTES_MAX: u64 = 16 << 20;
 
+const UNCONFIRMED: &str =
+    "the node has yet to confirm its field types after a rollback; retry, and start any node that is down";
+
 type Fields = Vec<FieldDefinition>;
 
-/// Assigns types to `fields` and returns the types in effect. The error message is returned to the writing
-/// client. If the group has too many names, the fields that no node knows are omitted.
+/// Assigns types to `fields` as the group's authority, and returns the types in effect. The error message is
+/// returned to the writing client. If the group has too many names, the fields that no node knows are
+/// omitted.
 pub(crate) async fn assign_types(
     cores: &Cores,
     nodes: &dyn Nodes,
     group: ShardGroupId,
     mut fields: Fields,
 ) -> Result<Fields, PlainError> {
-    let bytes_max = cores.memory().group_names;
-    let register = async |fields, bytes_max| {
-        cores.register_fields_within(group, fields, bytes_max).await.map_err(PlainError::new)
-    };
     if cores.view().current().nodes.len() < 2 {
-        return register(fields, bytes_max).await;
+        return register(cores, group, &fields, &[]).await;
     }
-    if !cores.cluster_progress().has_leader {
+    if !cores.confirm_lease().await {
         return Err("the node cannot reach a majority of the cluster".into());
     }
     cores.catch_up().await;
@@ -63,46 +65,103 @@ pub(crate) async fn assign_types(
     if pending_type_resets(&meta, group, &fields).any(|delete| !delete.is_acknowledged) {
         return Err("a delete of the measurement is in progress".into());
     }
-    // A node that has missed such a delete still has the old types.
-    let outdated: Vec<_> =
-        pending_type_resets(&meta, group, &fields).flat_map(|delete| &delete.remaining).collect();
-    if outdated.contains(&&local_node) {
+    if may_have_freed_types(&meta, local_node, group, &fields) {
         return Err("the node is still applying a delete that it missed".into());
     }
-    let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
-    let others: Vec<NodeId> = others
-        .filter(|node| nodes.state(*node) != NodeState::Unreachable && !outdated.contains(&node))
-        .collect();
-    let responses =
-        join_all(others.iter().map(|node| call_peer(cores, nodes, *node, group, &fields, false)).collect())
-            .await;
-    for known in responses.iter().flatten().flatten() {
-        let is_same_field = |field: &&mut FieldDefinition| {
-            (&field.measurement, &field.field) == (&known.measurement, &known.field)
-        };
-        if let Some(field) = fields.iter_mut().find(is_same_field) {
-            field.field_type = known.field_type;
-        }
-    }
+    // Every core of every node asks for each field, and the peers have no say in a type that this node has.
     let is_unconfirmed = cores.has_unconfirmed_types(group);
-    let mut assigned = register(fields.clone(), bytes_max).await?;
-    if assigned.len() < fields.len() {
-        let existing = responses.iter().flatten().flatten().chain(&assigned);
-        let existing: BTreeSet<_> = existing.map(|it| (&it.measurement, &it.field)).collect();
-        let kept = fields.iter().filter(|it| existing.contains(&(&it.measurement, &it.field)));
-        let kept: Fields = kept.cloned().collect();
-        assigned = register(kept, u64::MAX).await?;
+    if let Ok(known) = cores.known_fields(group, fields.clone()).await
+        && known.len() == fields.len()
+        && !is_unconfirmed
+    {
+        return Ok(known);
     }
+    let responses = ask_peers(cores, nodes, &meta, group, &fields).await;
+    let known = Vec::from_iter(responses.iter().flat_map(|(_, known)| known));
+    take_types(&mut fields, &known);
+    let assigned = register(cores, group, &fields, &known).await?;
     if is_unconfirmed && has_other_types(&assigned, &fields) {
-        return Err(
-            "the node has yet to confirm its field types after a rollback; retry, and start any node \
-                    that is down"
-                .into(),
-        );
+        return Err(UNCONFIRMED.into());
     }
-    let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));
-    register_on_majority(cores, nodes, info, &assigned, responded.collect()).await;
+    register_on_majority(cores, nodes, info, &assigned, responses).await;
     Ok(assigned)
+}
+
+/// Like [`assign_types`], for a coordinator that can use no authority. Its metadata may lack a delete, so it
+/// tells no other node: replicas register the types of the batches that they store, unless those are deleted.
+pub(crate) async fn assign_locally(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    group: ShardGroupId,
+    requested: Fields,
+) -> Result<Fields, PlainError> {
+    let meta = cores.view().current();
+    let info = meta.live_group(group).ok_or("the shard group was dropped")?;
+    let is_unconfirmed = cores.has_unconfirmed_types(group);
+    // A pending delete cannot end without a majority, so it is no reason to refuse.
+    let own = match may_have_freed_types(&meta, NodeId(cores.node()), group, &requested) {
+        true => Vec::new(),
+        false => journaled_or_stored_types(cores, info, &requested).await.unwrap_or_default(),
+    };
+    let responses = ask_peers(cores, nodes, &meta, group, &requested).await;
+    let (mut confirmed, mut fields) = (requested.clone(), requested);
+    take_types(&mut confirmed, &Vec::from_iter(responses.iter().flat_map(|(_, known)| known)));
+    let known = Vec::from_iter(own.iter().chain(responses.iter().flat_map(|(_, known)| known)));
+    take_types(&mut fields, &known);
+    let assigned = register(cores, group, &fields, &known).await?;
+    if is_unconfirmed && has_other_types(&assigned, &confirmed) {
+        return Err(UNCONFIRMED.into());
+    }
+    Ok(assigned)
+}
+
+/// Returns the types that each responsive data node has for `fields`, except those that may have been freed.
+async fn ask_peers(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    meta: &ClusterMeta,
+    group: ShardGroupId,
+    fields: &[FieldDefinition],
+) -> Vec<(NodeId, Fields)> {
+    let outdated = BTreeSet::from_iter(pending_type_resets(meta, group, fields).flat_map(|it| &it.remaining));
+    let data_nodes = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id);
+    let peers = data_nodes.filter(|node| {
+        node.0 != cores.node() && nodes.state(*node) != NodeState::Unreachable && !outdated.contains(node)
+    });
+    let requests =
+        peers.map(async |node| Some((node, call_peer(cores, nodes, node, group, fields, false).await?)));
+    join_all(requests.collect()).await.into_iter().flatten().collect()
+}
+
+/// Gives each field its last type in `known`, if it has one.
+fn take_types(fields: &mut [FieldDefinition], known: &[&FieldDefinition]) {
+    let known = HashMap::<_, _>::from_iter(known.iter().map(|it| (name_of(it), it.field_type)));
+    for field in fields {
+        let known_type = known.get(&name_of(field)).copied();
+        field.field_type = known_type.unwrap_or(field.field_type);
+    }
+}
+
+fn name_of(field: &FieldDefinition) -> (&[u8], &[u8]) {
+    (&field.measurement, &field.field)
+}
+
+/// Journals `fields` on this node, and returns the types in effect. A full group takes only the fields that
+/// are `known` already.
+async fn register(
+    cores: &Cores,
+    group: ShardGroupId,
+    fields: &[FieldDefinition],
+    known: &[&FieldDefinition],
+) -> Result<Fields, PlainError> {
+    let within_limit = cores.register_fields_within(group, fields.to_vec(), cores.memory().group_names);
+    let assigned = within_limit.await.map_err(PlainError::new)?;
+    if assigned.len() == fields.len() || known.is_empty() {
+        return Ok(assigned);
+    }
+    let existing = BTreeSet::from_iter(known.iter().copied().chain(&assigned).map(name_of));
+    let kept = fields.iter().filter(|field| existing.contains(&name_of(field))).cloned().collect();
+    cores.register_fields(group, kept).await.map_err(PlainError::new)
 }
 
 /// Registers `assigned` on the holders that lack some of them. `known` has the fields that each responsive
@@ -148,6 +207,16 @@ fn pending_type_resets<'a>(
         resets_types(delete, meta, group)
             && delete.target.measurements.as_ref().is_none_or(|names| names.iter().any(is_requested))
     })
+}
+
+/// Returns whether `node` may still have types of these fields that a delete has freed or is freeing.
+fn may_have_freed_types(
+    meta: &ClusterMeta,
+    node: NodeId,
+    group: ShardGroupId,
+    fields: &[FieldDefinition],
+) -> bool {
+    pending_type_resets(meta, group, fields).any(|it| !it.is_acknowledged || it.remaining.contains(&node))
 }
 
 fn resets_types(delete: &PendingDelete, meta: &ClusterMeta, group: ShardGroupId) -> bool {
@@ -207,16 +276,16 @@ pub(crate) async fn local_types(
     fields: &[FieldDefinition],
 ) -> Option<Fields> {
     let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
-    let is_unapplied =
-        |delete: &PendingDelete| !delete.is_acknowledged || delete.remaining.contains(&local_node);
-    if !is_holder(&meta, group, cores) || pending_type_resets(&meta, group, fields).any(is_unapplied) {
+    if !is_holder(&meta, group, cores) || may_have_freed_types(&meta, local_node, group, fields) {
         return None;
     }
     let is_unconfirmed = cores.has_unconfirmed_types(group);
     let found = journaled_or_stored_types(cores, meta.live_group(group)?, fields).await?;
-    (!is_unconfirmed || !has_other_types(&found, fields)).then_some(found)
+    let is_usable = found.len() == fields.len() && (!is_unconfirmed || !has_other_types(&found, fields));
+    is_usable.then_some(found)
 }
 
+/// Returns those of `fields` that this node has journaled or stored, with their types.
 async fn journaled_or_stored_types(
     cores: &Cores,
     group: &ShardGroupInfo,
@@ -232,7 +301,7 @@ async fn journaled_or_stored_types(
     let stored = stored_fields(cores, group, &missing).await?;
     for field in missing {
         // If the field has values of several types, prefer the requested one.
-        let types = stored.get(&(field.measurement.clone(), field.field.clone()))?;
+        let Some(types) = stored.get(&(field.measurement.clone(), field.field.clone())) else { continue };
         let field_type = types.iter().find(|stored| **stored == field.field_type).or(types.first())?;
         known.push(FieldDefinition { field_type: *field_type, ..field.clone() });
     }

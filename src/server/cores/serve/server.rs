@@ -162,6 +162,12 @@ impl<D: Disk> Server<D> {
             CoreRequest::RegisterFields { group, .. } if self.cores.view().current().has_deleted(group) => {
                 CoreReply::Fields(Err(Error::Closed))
             }
+            CoreRequest::ReplaceTypes(group, _) if self.cores.view().current().has_deleted(group) => {
+                CoreReply::Done(Err(Error::Closed))
+            }
+            CoreRequest::ReplaceTypes(group, types) => {
+                CoreReply::Done(self.store.replace_field_types(group, &types).await)
+            }
             CoreRequest::RegisterFields { group, requested, bytes_max } => {
                 CoreReply::Fields(self.store.register_fields_within(group, requested, bytes_max).await)
             }

@@ -80,6 +80,9 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// applied it.
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError>;
 
+    /// Returns whether this node holds the metadata lease. Waits briefly if a renewal is expected.
+    async fn confirm_lease(&self) -> bool;
+
     /// Catches up with the leader's metadata, unless this node is cut off from it.
     async fn refresh_metadata(&self);
 
@@ -101,6 +104,18 @@ pub trait LocalReplica: Backend + Clone + 'static {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, PlainError>;
+
+    /// Like [`register_fields`](Self::register_fields), while no node can act as the authority.
+    async fn assign_locally(
+        &self,
+        nodes: &dyn Nodes,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, PlainError>;
+
+    /// Gives fields other types on all cores of this node.
+    async fn replace_types(&self, group: ShardGroupId, types: Vec<FieldDefinition>)
+    -> Result<(), PlainError>;
 
     /// Returns the types that this node has journaled or stored for `fields`, or `None` if it lacks any.
     async fn local_types(
@@ -197,29 +212,29 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     async fn replicate(
         &self,
         peers: &PeerContext,
-        batches: Vec<RoutedBatch>,
+        mut batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         let _request = self.local.in_flight().begin_request();
         let Some(types) = self.local.field_types() else {
             return batches.iter().map(|_| Err(tidemark_engine::Error::Closed.into())).collect();
         };
-        let mut results = Vec::with_capacity(batches.len());
         // `result_indexes[i]` is the position in `results` of `to_send[i]`.
         let (mut to_send, mut result_indexes) = (Vec::new(), Vec::new());
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
         let authority =
             AuthorityClient { coordinator: self, peers, deadline_ns, has_refreshed: false.into() };
+        let mut results = field_types::remove_conflicting_rows(&mut batches, &types, &authority).await;
         for (index, mut routed) in batches.into_iter().enumerate() {
-            let check_result = field_types::remove_conflicting_rows(&mut routed, &types, &authority).await;
-            let check_result = check_result.and_then(|outcome| {
-                peers.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
-            });
-            if check_result.is_ok() && routed.write.batch.row_count() > 0 {
+            if results[index].is_err() {
+                continue;
+            }
+            if let Err(error) = peers.retry_filter.check(&mut routed, consistency, &*peers.nodes) {
+                results[index] = Err(error);
+            } else if routed.write.batch.row_count() > 0 {
                 to_send.push(routed);
                 result_indexes.push(index);
             }
-            results.push(check_result);
         }
         // Slow the client down if hints arrive faster than the disk can store them.
         if peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await.is_none() {

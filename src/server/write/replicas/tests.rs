@@ -1,5 +1,6 @@
 //! Tests of replication to healthy, unreachable, hung and full owners in a mock cluster.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use tidemark_engine::Error;
@@ -41,6 +42,8 @@ enum Condition {
     RejectsAsTooLarge,
     /// Rejects a write as too large if it has a row with one of these timestamps.
     RejectsRows(&'static [i64]),
+    /// Cannot commit a command, and loses its lease five seconds after it has tried. Only for node 1.
+    WithoutMajority,
     /// Stores a write, but is meanwhile replaced as its shard's only owner by this node.
     ReplacedBy(u64),
 }
@@ -63,6 +66,9 @@ struct Cluster {
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
+    /// The number of `RegisterFields` requests.
+    type_requests: Cell<usize>,
+    has_lease: Cell<bool>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
@@ -83,6 +89,12 @@ impl Cluster {
             .rows()
             .flat_map(|row| batch.layout(row.layout).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
         self.stored.borrow_mut().push((node, rows.collect()));
+    }
+
+    fn register(&self, group: ShardGroupId, request: &[FieldDefinition]) -> Vec<FieldDefinition> {
+        let resolved = self.registered_types.borrow().resolve(group, request);
+        self.registered_types.borrow_mut().insert(group, &resolved);
+        resolved
     }
 
     fn nodes_with_data(&self) -> Vec<u64> {
@@ -137,11 +149,9 @@ impl Nodes for Node {
             if method == RpcMethod::RegisterFields {
                 let (group, request): (ShardGroupId, Vec<FieldDefinition>) =
                     binary::decode_exact(&body).expect("failed to decode the request");
-                let mut types = cluster.registered_types.borrow_mut();
-                let resolved = types.resolve(group, &request);
-                types.insert(group, &resolved);
+                cluster.type_requests.update(|count| count + 1);
                 response.push(0);
-                resolved.put(&mut response);
+                cluster.register(group, &request).put(&mut response);
                 return Ok(response);
             }
             let requests = decode_batches(&body).expect("failed to decode the batches");
@@ -272,6 +282,11 @@ impl LocalReplica for Node {
         group: ShardGroupId,
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError> {
+        if self.0.condition(1) == Condition::WithoutMajority {
+            self.0.runtime.sleep(Duration::from_secs(5)).await;
+            self.0.has_lease.set(false);
+            return std::future::pending().await;
+        }
         let mut meta = ClusterMeta::clone(&self.0.meta.borrow());
         tidemark_meta::apply::apply(&mut meta, &Command::MoveTypeAuthority { group, unreachable })?;
         *self.0.meta.borrow_mut() = Arc::new(meta);
@@ -281,10 +296,27 @@ impl LocalReplica for Node {
     async fn register_fields(
         &self,
         _: &dyn Nodes,
+        group: ShardGroupId,
+        request: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
+        Ok(self.0.register(group, &request))
+    }
+
+    async fn assign_locally(
+        &self,
+        _: &dyn Nodes,
         _: ShardGroupId,
         request: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, PlainError> {
         Ok(request)
+    }
+
+    async fn replace_types(&self, _: ShardGroupId, _: Vec<FieldDefinition>) -> Result<(), PlainError> {
+        Err("the cached types came from the authority".into())
+    }
+
+    async fn confirm_lease(&self) -> bool {
+        self.0.has_lease.get()
     }
 
     async fn refresh_metadata(&self) {}
@@ -368,6 +400,8 @@ fn write_to(
         stored: RefCell::default(),
         hinted: RefCell::default(),
         registered_types: RefCell::default(),
+        type_requests: Cell::default(),
+        has_lease: Cell::new(true),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
         lagging: LaggingReplicas::new(crate::cores::lagging::SharedLags::new(1), 0),
@@ -597,7 +631,7 @@ fn type_authority_fails_over_after_a_delay() {
     assert_eq!(
         (report.status, report.result),
         (503, Err(message.to_owned())),
-        "no other node owns a shard of the group"
+        "the only holder has not been down for long"
     );
     assert!(report.cluster.stored.borrow().is_empty() && report.cluster.hinted.borrow().is_empty());
 
@@ -610,4 +644,58 @@ fn type_authority_fails_over_after_a_delay() {
             report.cluster.meta.borrow().live_group(ShardGroupId(1)).map(|group| group.type_authority);
         assert_eq!((authority, report.cluster.nodes_with_data()), (Some(NodeId(3)), vec![1, 3]));
     }
+}
+
+#[test]
+fn types_are_assigned_locally_only_without_a_lease_or_a_holder() {
+    let check = |owners: &[u64], conditions: &[(u64, Condition)], level, expected: (u16, u64)| {
+        let report = write_to(metadata_with_serving_owners(owners), conditions, level, "m v=1 1");
+        assert_eq!((report.status, report.elapsed.as_secs()), expected, "{:?}", report.result);
+        assert_eq!(*report.cluster.hinted.borrow(), [2]);
+    };
+    let stopped = (2, Condition::Stopped);
+    check(&[2], &[stopped], Consistency::Any, (204, 0));
+    check(&[2], &[stopped], Consistency::One, (503, 0));
+    check(&[1, 2], &[stopped, (1, Condition::WithoutMajority)], Consistency::One, (204, 5));
+}
+
+/// Returns metadata with two groups of 16 shards, which meet at time 1000. Each has one of `owners` as its
+/// only owner and its type authority.
+fn metadata_with_wide_groups(owners: [u64; 2]) -> Arc<ClusterMeta> {
+    let mut meta = (*metadata_with_serving_owners(&[2])).clone();
+    let policy = Arc::make_mut(&mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0]);
+    let groups = [(1, i64::MIN, 1_000, owners[0]), (2, 1_000, i64::MAX, owners[1])];
+    let groups = groups.map(|(id, start, end, owner)| {
+        let owners = vec![ShardOwner { node: NodeId(owner), slot: 0, state: OwnerState::Serving }];
+        let shard = |at| ShardInfo { id: ShardId(100 * id + at), epoch: 1, owners: owners.clone() };
+        let (shards, type_authority) = ((0..16).map(shard).collect(), NodeId(owner));
+        let (id, last_delete) = (ShardGroupId(id), Version::default());
+        Arc::new(ShardGroupInfo { id, start, end, deleted_at: None, type_authority, last_delete, shards })
+    });
+    policy.shard_groups = groups.into_iter().collect();
+    Arc::new(meta)
+}
+
+fn write_to_wide_groups(conditions: &[(u64, Condition)], line: fn(i64) -> String) -> WriteReport {
+    let lines = String::from_iter((0..200).map(line)).leak();
+    write_to(metadata_with_wide_groups([2, 3]), conditions, Consistency::One, lines)
+}
+
+#[test]
+fn types_are_agreed_once_per_write_and_group() {
+    let report = write_to_wide_groups(&[], |at| format!("m{at} v=1 {}\n", at % 2 * 1_000));
+    assert_eq!((report.status, report.cluster.type_requests.get()), (204, 2));
+    assert!(report.cluster.stored.borrow().len() > 20, "the write reached too few shards");
+
+    // One more request confirms the type before it rejects rows.
+    let report = write_to_wide_groups(&[], |at| format!("m,h={at} v=1{} 1\n", ["", "i"][at as usize % 2]));
+    assert_eq!((report.status, report.cluster.type_requests.get()), (400, 2));
+    let types = Vec::from_iter(report.cluster.stored.take().into_iter().flat_map(|(_, types)| types));
+    assert_eq!(types, [types[0]; 100]);
+}
+
+#[test]
+fn unresolved_types_fail_only_their_group() {
+    let report = write_to_wide_groups(&[(2, Condition::Hung)], |at| format!("m v=1 {}\n", at * 10));
+    assert_eq!((report.status, report.cluster.nodes_with_data()), (503, vec![3]));
 }

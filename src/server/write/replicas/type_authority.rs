@@ -2,13 +2,20 @@
 //!
 //! A shard group's type authority is the node that decides the types of its new fields. While it is slow or
 //! unavailable, the types that this node already has are used instead.
+//!
+//! A write never needs a majority for a type. This node assigns types itself if it lacks the metadata lease,
+//! or if every holder of the group is down. Two sides of a partition can therefore choose different types.
+//! So before a type rejects a row, the authority is asked again, and its type replaces this node's.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::data::{NodeId, ShardGroupId};
-use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::index::fields::{FieldDefinition, UnknownFields};
+use tidemark_meta::ShardGroupInfo;
+use tidemark_runtime::PlainError;
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::error_text::without_name;
@@ -16,7 +23,7 @@ use crate::cluster::replication::field_types::has_missed_type_reset;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
-use crate::write::{Backend, RoutedBatch, WriteError};
+use crate::write::{Backend, WriteError};
 
 /// The authority is replaced after it has been unreachable or failing for this long, or immediately if its
 /// process has exited.
@@ -43,11 +50,11 @@ pub(crate) struct AuthorityClient<'a, L> {
 impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
     async fn resolve_types(
         &self,
-        routed: &RoutedBatch,
+        group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.peers.runtime;
-        let local_types = || self.coordinator.local.local_types(routed.group.id, &requested);
+        let local_types = || self.coordinator.local.local_types(group, &requested);
         let if_slow = async {
             runtime.sleep(LOCAL_LOOKUP_DELAY).await;
             match local_types().await {
@@ -55,7 +62,7 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
                 None => std::future::pending().await,
             }
         };
-        match or(self.ask_authority(routed, &requested), if_slow).await {
+        match or(self.ask_authority(group, &requested), if_slow).await {
             // The authority could not be replaced, for lack of a majority.
             Err(error @ WriteError::Unavailable(_)) => {
                 runtime.timeout(RPC_TIMEOUT, local_types()).await.flatten().ok_or(error)
@@ -64,6 +71,24 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         }
     }
 
+    async fn refresh_types(
+        &self,
+        group: ShardGroupId,
+        conflicting: UnknownFields<'_>,
+    ) -> Result<(), WriteError> {
+        self.wait_for_freed_types(group).await?;
+        for requested in conflicting {
+            let authority = self.current(group)?.type_authority;
+            // Without a response, this node's types stay in effect.
+            let Ok(assigned) = self.call(authority, group, requested).await else { break };
+            self.adopt(group, assigned).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<L: LocalReplica> AuthorityClient<'_, L> {
+    /// Waits until this node has dropped the types that acknowledged deletes freed in `group`.
     async fn wait_for_freed_types(&self, group: ShardGroupId) -> Result<(), WriteError> {
         if !self.has_refreshed.replace(true) {
             self.coordinator.local.refresh_metadata().await;
@@ -84,31 +109,52 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             self.peers.runtime.sleep(RETRY_DELAY).await;
         }
     }
-}
 
-impl<L: LocalReplica> AuthorityClient<'_, L> {
+    /// Replaces the types that this core has cached with the `assigned` ones, where they differ.
+    async fn adopt(&self, group: ShardGroupId, mut assigned: Vec<FieldDefinition>) -> Result<(), WriteError> {
+        let Some(types) = self.coordinator.local.field_types() else { return Ok(()) };
+        assigned.retain(|it| {
+            let cached = types.borrow().field_type(group, &it.measurement, &it.field);
+            cached.is_some_and(|cached| cached != it.field_type)
+        });
+        let Some(first) = assigned.first().cloned() else { return Ok(()) };
+        let count = assigned.len();
+        self.coordinator.local.replace_types(group, assigned).await.map_err(local_error)?;
+        tracing::warn!(
+            shard_group = group.0,
+            measurement = %String::from_utf8_lossy(&first.measurement),
+            field = %String::from_utf8_lossy(&first.field),
+            field_type = ?first.field_type,
+            count,
+            "another node has given a field another type, which this node now accepts instead of its own"
+        );
+        Ok(())
+    }
+
     /// Asks the authority until it responds or the deadline passes.
     async fn ask_authority(
         &self,
-        routed: &RoutedBatch,
+        group: ShardGroupId,
         requested: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.peers.runtime;
         // Track how long the same authority has been failing. It may be reachable but have a full or stalled
         // disk.
-        let (mut tried_authority, mut tried_since_ns) =
-            (self.current_authority(routed), runtime.monotonic_ns());
+        let (mut tried_authority, mut tried_since_ns) = (None, 0);
         loop {
-            if routed.is_dropped_in(&self.coordinator.metadata()) {
-                return Err(WriteError::shard_dropped());
+            let has_lease = self.coordinator.local.confirm_lease().await;
+            let (info, now_ns) = (self.current(group)?, runtime.monotonic_ns());
+            if tried_authority.replace(info.type_authority) != Some(info.type_authority) {
+                tried_since_ns = now_ns;
             }
-            let (authority, now_ns) = (self.current_authority(routed), runtime.monotonic_ns());
-            if authority != tried_authority {
-                (tried_authority, tried_since_ns) = (authority, now_ns);
-            }
-            let failing_authority =
-                (now_ns - tried_since_ns >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
-            match self.try_resolve(routed, requested.to_vec(), failing_authority).await {
+            let is_failing = now_ns - tried_since_ns >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64;
+            let resolved = if has_lease && holders(&info).any(|node| !self.is_down(node)) {
+                self.try_resolve(&info, requested.to_vec(), is_failing).await
+            } else {
+                let local = &self.coordinator.local;
+                self.locally(local.assign_locally(&*self.peers.nodes, group, requested.to_vec())).await
+            };
+            match resolved {
                 Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
                     runtime.sleep(RETRY_DELAY).await;
                 }
@@ -117,57 +163,85 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         }
     }
 
-    fn current_authority(&self, routed: &RoutedBatch) -> NodeId {
-        let meta = self.coordinator.metadata();
-        meta.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
+    fn current(&self, group: ShardGroupId) -> Result<Arc<ShardGroupInfo>, WriteError> {
+        self.coordinator.metadata().live_group(group).cloned().ok_or_else(WriteError::shard_dropped)
     }
 
-    /// Sends one request to the authority. First replaces the authority if it is down or is
-    /// `failing_authority`, provided that another owner can take over.
+    fn is_down(&self, node: NodeId) -> bool {
+        let nodes = &self.peers.nodes;
+        node != nodes.local_id()
+            && (nodes.has_stopped(node) || nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY)
+    }
+
+    /// Sends one request to the authority. First replaces the authority if it is down or `is_failing`,
+    /// provided that another holder can take over.
     async fn try_resolve(
         &self,
-        routed: &RoutedBatch,
+        group: &ShardGroupInfo,
         requested: Vec<FieldDefinition>,
-        failing_authority: Option<NodeId>,
+        is_failing: bool,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let Self { coordinator, peers, .. } = self;
-        let group = routed.group.id;
-        let mut authority = self.current_authority(routed);
-        let local_id = peers.nodes.local_id();
-        let is_down = |node| {
-            peers.nodes.has_stopped(node) || peers.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
-        };
-        let mut excluded = coordinator.peers_matching(peers, is_down);
-        excluded.extend(failing_authority);
-        let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
-        if excluded.contains(&authority) && owners.any(|owner| !excluded.contains(&owner.node)) {
+        let (local, mut authority) = (&self.coordinator.local, group.type_authority);
+        let mut excluded = self.coordinator.peers_matching(self.peers, |node| self.is_down(node));
+        excluded.extend(is_failing.then_some(authority));
+        if excluded.contains(&authority) && holders(group).any(|node| !excluded.contains(&node)) {
             // The node that needs the types initiates the failover.
-            coordinator.local.move_type_authority(group, excluded).await?;
-            authority = self.current_authority(routed);
-        }
-        if authority == local_id {
-            // Registrations are synced one by one, so many new shard groups at once make a long queue.
-            let remaining =
-                Duration::from_nanos(self.deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
-            let registration = coordinator.local.register_fields(&*peers.nodes, group, requested);
-            let resolved = peers.runtime.timeout(remaining.max(RPC_TIMEOUT), registration).await;
-            let resolved = resolved.unwrap_or_else(|| Err("timed out".into()));
-            let local_error = |reason| {
-                WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
+            let moved = async { Ok(local.move_type_authority(group.id, excluded).await?) };
+            let lease_lost = async {
+                while local.confirm_lease().await {
+                    self.peers.runtime.sleep(RETRY_DELAY).await;
+                }
+                Err(local_error("the node cannot reach a majority of the cluster".into()))
             };
-            return resolved.map_err(local_error);
+            or(moved, lease_lost).await?;
+            authority = self.current(group.id)?.type_authority;
+        }
+        self.call(authority, group.id, requested).await
+    }
+
+    /// Sends one request to `authority`, which may be this node.
+    async fn call(
+        &self,
+        authority: NodeId,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, WriteError> {
+        let nodes = &*self.peers.nodes;
+        if authority == nodes.local_id() {
+            return self.locally(self.coordinator.local.register_fields(nodes, group, requested)).await;
         }
         let remote_error = |reason: String| {
-            let authority = peers.nodes.name(authority);
+            let authority = nodes.name(authority);
             let reason = without_name(&authority, &reason);
             WriteError::Busy(format!("failed to register new field types on node {authority}: {reason}"))
         };
-        if peers.nodes.state(authority) == NodeState::Unreachable {
+        if nodes.state(authority) == NodeState::Unreachable {
             return Err(remote_error("the node is unreachable".to_owned()));
         }
         let body = encode_fields_request(group, requested);
-        let response = peers.nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
+        let response = nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
         decode_fields_response(&response.map_err(|error| remote_error(error.to_string()))?)
             .map_err(|error| remote_error(error.into()))
     }
+
+    /// Waits for a registration on this node.
+    async fn locally(
+        &self,
+        registration: impl Future<Output = Result<Vec<FieldDefinition>, PlainError>>,
+    ) -> Result<Vec<FieldDefinition>, WriteError> {
+        // Registrations are synced one by one, so many new shard groups at once make a long queue.
+        let runtime = &self.peers.runtime;
+        let remaining = Duration::from_nanos(self.deadline_ns.saturating_sub(runtime.monotonic_ns()));
+        let resolved = runtime.timeout(remaining.max(RPC_TIMEOUT), registration).await;
+        resolved.unwrap_or_else(|| Err("timed out".into())).map_err(local_error)
+    }
+}
+
+/// Returns the nodes that own a shard of `group`, with repetitions.
+fn holders(group: &ShardGroupInfo) -> impl Iterator<Item = NodeId> {
+    group.shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node)
+}
+
+fn local_error(reason: PlainError) -> WriteError {
+    WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
 }

@@ -48,7 +48,7 @@ const DELIVERY_TTL_NS: u64 = 1_500_000_000;
 /// What the caller does after a step.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// The progress to publish. `has_leader`, `unreachable` and the last contacts are left to the caller.
+    /// The progress to publish. `unreachable` and the last contacts are left to the caller.
     pub progress: ClusterProgress,
     /// New bounds for local replicas, each with its owner entry.
     pub advances: Vec<(ShardRef, ShardOwner, WatermarkAdvance)>,
