@@ -109,7 +109,7 @@ pub struct FormerName {
     pub(crate) lost_at: u64,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseInfo {
     pub id: DatabaseId,
     pub name: String,
@@ -120,7 +120,7 @@ pub struct DatabaseInfo {
     pub series_limit: SeriesLimit,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetentionPolicyInfo {
     pub id: RetentionPolicyId,
     pub name: String,

@@ -120,17 +120,54 @@ fn startup_and_loss_of_the_leader_cause_no_warning() {
     });
 }
 
+fn meta_journals(world: &World) -> Vec<(String, Vec<u8>)> {
+    let files = (0..NODES).flat_map(|node_index| world.disk(node_index).files());
+    files.filter(|(path, _)| path.starts_with("journal/")).collect()
+}
+
 #[test]
 fn lease_renewal_writes_nothing_to_the_meta_store() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
-        let journals = || {
-            let files = (0..NODES).flat_map(|node_index| world.disk(node_index).files());
-            files.filter(|(path, _)| path.starts_with("journal/")).collect::<Vec<_>>()
-        };
-        let before = journals();
+        let before = meta_journals(&world);
         wait_ms(&world, 30_000).await;
-        assert!(!before.is_empty() && journals() == before);
+        assert!(!before.is_empty() && meta_journals(&world) == before);
+    });
+}
+
+#[test]
+fn statements_that_change_nothing_write_nothing_to_the_meta_store() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let before = meta_journals(&world);
+        for statement in [
+            "CREATE DATABASE db",
+            "CREATE DATABASE db WITH REPLICATION 3",
+            "ALTER RETENTION POLICY autogen ON db REPLICATION 3 DEFAULT",
+            "DROP DATABASE other",
+        ] {
+            assert!(!warns(&world, 1, statement).await && meta_journals(&world) == before, "{statement}");
+        }
+    });
+}
+
+#[test]
+fn repeated_drop_waits_until_a_partitioned_node_warns() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let in_partition = async {
+            let first = node(&world, 0);
+            let abandoned = first.query(0, "DROP DATABASE db");
+            assert!(world.simulation.runtime().timeout(Duration::from_secs(1), abandoned).await.is_none());
+            assert!(first.cores().view().current().databases.is_empty());
+            time_ms(&world, 1, "DROP DATABASE db").await;
+            assert!(warns(&world, 2, "SHOW DATABASES").await);
+            // The node still lists the database, but must not claim to have created it.
+            assert!(node(&world, 2).query(0, "CREATE DATABASE db").await.is_err());
+        };
+        world.partition(&world.links_of(2), in_partition).await;
+        cells(&node(&world, 2), "CREATE DATABASE db").await;
+        assert_eq!(cells(&node(&world, 0), "SHOW DATABASES").await, "db");
     });
 }
 
@@ -202,6 +239,7 @@ fn write_is_reported_if_its_name_meant_another_policy_in_between() {
     check(&[AWAY, "CREATE DATABASE db"], &["ALTER DATABASE db RENAME TO new"], true);
     check(&[NEW_DEFAULT], &["ALTER RETENTION POLICY autogen ON db DEFAULT"], true);
     // The log is compacted, so the node catches up from a snapshot.
-    let many = ["ALTER RETENTION POLICY autogen ON db DURATION 0s"; 2_100].join(";");
+    let alter = |at| format!("ALTER RETENTION POLICY autogen ON db SHARD DURATION {}w", 1 + at % 2);
+    let many = Vec::from_iter((0..2_100).map(alter)).join(";");
     check(&[AWAY, "CREATE DATABASE db"], &["DROP DATABASE db", BACK, &many], true);
 }

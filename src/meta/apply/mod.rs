@@ -17,6 +17,7 @@ pub(crate) mod recover;
 mod removals;
 mod rename;
 mod type_resets;
+pub mod unchanged;
 mod users;
 mod write_limits;
 

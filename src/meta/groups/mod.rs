@@ -87,6 +87,8 @@ impl PartialEq for ShardGroups {
     }
 }
 
+impl Eq for ShardGroups {}
+
 impl fmt::Debug for ShardGroups {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_list().entries(self.iter()).finish()

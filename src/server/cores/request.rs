@@ -88,6 +88,8 @@ pub enum CoreRequest {
     ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Waits briefly until the reachable nodes have applied this metadata index. Core 0 only.
+    WaitApplied(u64),
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
     WaitForLeases(Vec<NodeId>, u64),
     /// Installs newer metadata. It is immutable, so cores can share it.
@@ -382,6 +384,7 @@ impl CoreRequest {
             | Self::ClusterActivity
             | Self::ShardLoad(_)
             | Self::CatchUp
+            | Self::WaitApplied(_)
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)

@@ -23,8 +23,8 @@ pub(crate) trait Environment {
     /// Returns a version that is newer than every write that this node knows of.
     fn next_version(&self) -> Version;
 
-    /// Commits a metadata command. When this returns, [`Environment::meta`] reflects it on every core of the
-    /// node.
+    /// Commits a metadata command, unless it would change nothing. When this returns, [`Environment::meta`]
+    /// reflects it on every core of the node.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError>;
 
     /// Runs [`crate::auth::password::hash`] on a thread that may block.

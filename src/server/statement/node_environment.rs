@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tidemark_config::Config;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::admin::Problem;
+use tidemark_meta::apply::unchanged::outcome_if_unchanged;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
@@ -17,7 +18,7 @@ use super::delete::coordinator::Deletes;
 use super::user_usage::UsageReport;
 use crate::auth::password;
 use crate::cluster::health::problems;
-use crate::cores::Cores;
+use crate::cores::{CoreRequest, Cores};
 use crate::read::remote::Peers;
 use crate::stats;
 
@@ -63,7 +64,18 @@ impl Environment for NodeEnvironment {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        self.cores.propose(command).await
+        // The statement has caught up with the leader.
+        let meta = self.meta();
+        let Some(outcome) = outcome_if_unchanged(&meta, &command) else {
+            drop(meta);
+            return self.cores.propose(command).await;
+        };
+        // This may be the retry of a statement that has committed, but that other nodes have yet to apply.
+        if outcome.is_ok() && self.cores.cluster_progress().reachable_applied_index < meta.index {
+            let waited = self.cores.execute(0, CoreRequest::WaitApplied(meta.index)).await;
+            waited.map_err(|error| MetaError::Unavailable(error.to_string()))?;
+        }
+        outcome
     }
 
     async fn hash_password(&self, plaintext: String) -> Result<String> {

@@ -211,6 +211,10 @@ impl<D: Disk> Server<D> {
                 CoreReply::ClusterActivity(raft.unwrap_or_default(), copies)
             }
             CoreRequest::CatchUp => CoreReply::Done(self.catch_up().await.ok_or(Error::Cancelled)),
+            CoreRequest::WaitApplied(index) => {
+                self.wait_applied(index).await;
+                CoreReply::Done(Ok(()))
+            }
             CoreRequest::WaitForLeases(holders, index) => {
                 // This core receives each metadata change last.
                 self.cores.view().wait_for_index(index).await;
@@ -337,11 +341,19 @@ impl<D: Disk> Server<D> {
         if let Some(error @ Error::ReadOnly { .. }) = meta_store.fatal_error() {
             self.store.set_read_only(&error);
         }
-        self.cores.view().wait_for_index(index).await;
-        if outcome.is_ok() && !meta_store.is_single_node() {
-            meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
+        match outcome {
+            Ok(_) => self.wait_applied(index).await,
+            Err(_) => _ = self.cores.view().wait_for_index(index).await,
         }
         outcome
+    }
+
+    /// Waits until all local cores and all up-to-date nodes have applied `index`.
+    async fn wait_applied(&self, index: u64) {
+        self.cores.view().wait_for_index(index).await;
+        if let Some(meta_store) = self.meta_store.as_ref().filter(|meta| !meta.is_single_node()) {
+            meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
+        }
     }
 
     /// Waits for the leases of `holders`, and of any node that has joined since that list was made.

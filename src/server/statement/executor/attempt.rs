@@ -18,14 +18,16 @@ use tidemark_query::result::ResultSink;
 use tidemark_runtime::PlainError;
 
 use super::Executor;
+use super::audit::plainly_created;
 use super::job::{Job, Stage};
 use super::kind::{proposes_command, reads_cluster_state, waits_for_leases};
 use crate::auth::privilege;
+use crate::cluster::health::majority::has_lost_only_voter;
 use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
 use crate::statement::delete::check_clock;
-use crate::statement::{Context, execute, into, normalize, token};
+use crate::statement::{Context, ddl, execute, into, normalize, token};
 
 /// The approximate memory of any running statement: its futures, its plan and its small buffers.
 const STATEMENT_BYTES: u64 = 24 << 10;
@@ -96,6 +98,11 @@ impl Executor {
         {
             return Ok(());
         }
+        if plainly_created(cores, statement).is_some()
+            && Box::pin(self.confirm_database(statement, sink)).await?
+        {
+            return Ok(());
+        }
         let mut charge = cores.charge();
         charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
         let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
@@ -143,6 +150,23 @@ impl Executor {
             Some(warning) => sink.message("warning", &warning).await,
             None => Ok(()),
         }
+    }
+
+    /// Answers a plain `CREATE DATABASE` of an existing database like a read, because every agent sends one
+    /// at startup. Returns `false` if the statement must run like any other change.
+    async fn confirm_database(&self, statement: &Statement, sink: &mut dyn ResultSink) -> Result<bool> {
+        let (Statement::CreateDatabase(create), cores) = (statement, &self.0.cores) else { return Ok(false) };
+        // The lease comes first: the metadata then has every acknowledged drop and rename.
+        let has_lease = cores.confirm_lease().await;
+        let may_answer = (has_lease || has_lost_only_voter(cores)) && cores.refuse_if_draining().is_ok();
+        if !may_answer || plainly_created(cores, statement).is_none() {
+            return Ok(false);
+        }
+        ddl::warn_of_single_replica(&self.0.environment, &create.name, "", sink).await?;
+        if let Some(warning) = staleness_warning(None, !has_lease) {
+            sink.message("warning", &warning).await?;
+        }
+        Ok(true)
     }
 
     /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if

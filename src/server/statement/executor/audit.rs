@@ -59,7 +59,7 @@ impl Drop for StatementAudit<'_> {
 }
 
 /// Returns the existing database that a `CREATE DATABASE` without options names.
-fn plainly_created(cores: &Cores, statement: &Statement) -> Option<DatabaseId> {
+pub(super) fn plainly_created(cores: &Cores, statement: &Statement) -> Option<DatabaseId> {
     match statement {
         Statement::CreateDatabase(create) if create.retention_policy.is_none() => {
             cores.view().current().database(&create.name).map(|database| database.id)
