@@ -41,6 +41,7 @@ mod salvage;
 mod schema_repair;
 mod stale_metadata;
 mod stale_reads;
+mod two_nodes;
 mod unavailable_replicas;
 mod widths;
 

@@ -16,7 +16,7 @@ async fn page(world: &World, via: usize, cursor: Option<&str>) -> RepairReport {
     repair_page(node.cores(), node.rpc_client(), Selection::default(), cursor).await.expect("request failed")
 }
 
-async fn repair(world: &World) -> RepairReport {
+pub async fn repair(world: &World) -> RepairReport {
     let mut report = page(world, 0, None).await;
     while let Some(cursor) = report.next.clone() {
         report.append(page(world, 0, Some(&cursor)).await);

@@ -10,3 +10,4 @@ mod partitions;
 mod rebalancing;
 mod shutdown;
 mod stalled_peer;
+mod two_nodes;

@@ -7,6 +7,6 @@ mod node_credentials;
 mod privileges;
 mod safeguards;
 mod secrets;
-mod session;
+pub mod session;
 mod tokens;
 mod usage;

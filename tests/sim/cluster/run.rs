@@ -69,6 +69,7 @@ impl Run {
     pub fn new(seed: u64, mut scenario: Scenario, options: &Options) -> Rc<Self> {
         scenario.faults = options.faults.clone().unwrap_or(scenario.faults);
         let (world, nodes) = (World::with_shape(seed, scenario.shape), scenario.shape.nodes);
+        world.has_witness.set(scenario.nodes == 3 && scenario.shape.meta_nodes == 1);
         (0..nodes).for_each(|node| world.set_zone(node, node.checked_rem(scenario.zones)));
         // A group's width then depends on the node that creates it.
         (0..nodes).for_each(|node| world.set_shards_per_node(node, [0, 1, 0, 3][(seed as usize + node) % 4]));

@@ -76,7 +76,8 @@ impl Scenario {
     pub fn with_faults(seed: u64) -> Self {
         let mut random = Random::new(!seed);
         let nodes = choose(&CLUSTER_SIZES, &mut random);
-        let meta_nodes = choose_meta_nodes(nodes, &mut random);
+        // One in seven clusters of three nodes has a witness.
+        let meta_nodes = choose_meta_nodes(nodes, &mut random).max(usize::from(nodes == 3 && seed % 7 == 3));
         let faults = Fault::ALL.into_iter().map(|(fault, _, _)| fault);
         Self {
             shape: Shape { nodes, meta_nodes, hint_max_age: (seed % 4 == 2).then_some(HINT_MAX_AGE) },

@@ -7,7 +7,7 @@ use tidemark::write::Consistency;
 use tidemark_model::Value;
 use tidemark_query::result::{Cell, CollectingSink};
 
-use super::checks::{Response, g2, g3, g4};
+use super::checks::{Response, g2, g3, g4, survivor};
 use super::disks::operation_of;
 use super::history::{Action, Key, Operation, OperationId, Point, SERIES, SLOTS, Values, slot_time};
 use super::names::database;
@@ -123,6 +123,7 @@ impl Run {
         let id = self.begin(client, Action::Write { level, core: client.core, points });
         let lines: String = keys.iter().map(|key| key.line(id)).collect();
         let result = self.send_lines(client, level, &lines).await;
+        self.check("survivor", survivor::check(self, id, &result));
         let after = view();
         if database(&before).map(|database| database.id) == database(&after).map(|database| database.id) {
             for point in self.history.borrow_mut().operations[id].points_mut() {

@@ -82,6 +82,8 @@ pub struct World {
     blocked_links: RefCell<BTreeMap<(IpAddr, IpAddr), u32>>,
     /// The number of processes started so far.
     starts: Cell<u64>,
+    /// If set, the data nodes may vote too, so that a node without data is a witness.
+    pub has_witness: Cell<bool>,
     /// If set, every node has the first this many nodes in its join list.
     pub(super) common_join_list: Cell<Option<usize>>,
 }
@@ -125,6 +127,7 @@ impl World {
             slots: RefCell::new((0..=shape.nodes).map(slot).collect()),
             blocked_links: RefCell::default(),
             starts: Cell::default(),
+            has_witness: Cell::default(),
             common_join_list: Cell::default(),
         }
     }
@@ -145,7 +148,9 @@ impl World {
                 zone: slot.zone.map(|zone| zone.to_string()).unwrap_or_default(),
                 shards_per_node: slot.shards_per_node,
                 source: host(slot.source_subnet, node_index),
-                is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
+                is_meta: self.shape.meta_nodes == 0
+                    || self.has_witness.get()
+                    || slot.roles_of < self.shape.meta_nodes,
                 is_data: slot.roles_of >= self.shape.meta_nodes,
                 on_exit: Rc::new(move |reason| {
                     let _ = exit_sender.send(reason);

@@ -10,6 +10,7 @@ pub mod g7;
 pub mod g8;
 pub mod health;
 pub mod placement;
+pub mod survivor;
 
 use std::fmt;
 
