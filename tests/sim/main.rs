@@ -42,6 +42,7 @@ mod salvage;
 mod schema_repair;
 mod stale_metadata;
 mod stale_reads;
+mod two_nodes;
 mod unavailable_replicas;
 mod widths;
 

@@ -50,6 +50,8 @@ pub enum CoreRequest {
     },
     /// Like `KnownFields`, for all fields of the group.
     JournaledTypes(ShardGroupId),
+    /// Gives fields other types. Sent to the shard group's type authority core.
+    ReplaceTypes(ShardGroupId, Vec<FieldDefinition>),
     /// Empties the cache of a group's field types. Sent to every core.
     EvictTypes(ShardGroupId),
     /// Records the timestamp of an applied delete that freed field types. Core 0 only.
@@ -87,6 +89,8 @@ pub enum CoreRequest {
     ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Waits briefly until the reachable nodes have applied this metadata index. Core 0 only.
+    WaitApplied(u64),
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
     WaitForLeases(Vec<NodeId>, u64),
     /// Installs newer metadata. It is immutable, so cores can share it.
@@ -373,6 +377,7 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::JournaledTypes(_)
+            | Self::ReplaceTypes(..)
             | Self::EvictTypes(_)
             | Self::SaveTypeReset(_)
             | Self::ForgetMeasurement { .. }
@@ -383,6 +388,7 @@ impl CoreRequest {
             | Self::ClusterActivity
             | Self::ShardLoad(_)
             | Self::CatchUp
+            | Self::WaitApplied(_)
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)

@@ -52,7 +52,7 @@ const HINT_GAP_MAX_NS: u64 = 30_000_000_000;
 /// What the caller does after a step.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// The progress to publish. `has_leader`, `unreachable` and the last contacts are left to the caller.
+    /// The progress to publish. `unreachable` and the last contacts are left to the caller.
     pub progress: ClusterProgress,
     /// New bounds for local replicas, each with its owner entry.
     pub advances: Vec<(ShardRef, ShardOwner, WatermarkAdvance)>,
