@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
 """Counts what the same agents cost on 3, 12 and 30 nodes. Needs root, for a network namespace of its own.
 
-  Idle           No requests
-  One agent      Writes ten times a second, so that no write shares an RPC or a sync with another
-  200 agents     Each writes again as soon as it has its response, as when a fleet sends its backlog
-  After a query  No requests, while the nodes renew the schema leases of one query through each
+  Idle                   No requests
+  One agent              Writes ten times a second, so that no write shares an RPC or a sync with another
+  200 agents every 10 s  The usual traffic of a fleet, whose writes rarely overlap
+  200 agents             Each writes again as soon as it has its response, as when a fleet sends its backlog
+  After a query          No requests, while the nodes renew the schema leases of one query through each
 
 An agent sends 30 lines of 30 series, about 7 kB, over its own connection. The agents are spread evenly over
-the nodes. Agents that write once in ten seconds rarely overlap, so each costs what one agent does; measure
-them with --interval.
+the nodes. The default run takes about three minutes.
 
 Figures are sums over all nodes. Those per write exclude the idle cost of the same time. Network bytes are
 those of the IP packets between the nodes. All nodes share this machine's CPUs and disk, so a large cluster is
@@ -94,12 +94,13 @@ def cluster(options: argparse.Namespace, size: int) -> Iterator[list[Node]]:
 
 
 class Agent:
-    """A host whose values stay the same. Each of its writes has a new timestamp."""
+    """A host whose values stay the same. Each of its samples has a new timestamp."""
 
-    def __init__(self, number: int, node: Node, consistency: str) -> None:
-        self.node, self.consistency, self.random = node, consistency, random.Random(number)
+    def __init__(self, number: int, node: Node, options: argparse.Namespace) -> None:
+        self.node, self.random = node, random.Random(number)
+        self.consistency, self.samples_per_write = options.consistency, options.samples
         # The start of the day, in milliseconds, so that no write crosses into another shard group.
-        self.start, self.writes = int(time.time()) // 86_400 * 86_400_000, 0
+        self.start, self.samples = int(time.time()) // 86_400 * 86_400_000, 0
         self.template = "\n".join(
             f"{name},host=host-{number:04},name={name}{series} {self.fields(name, fields)} @"
             for name, (count, fields) in INPUTS.items()
@@ -119,13 +120,14 @@ class Agent:
         latencies, due = [], time.monotonic() + self.random.uniform(0, interval)
         while due < end:
             await asyncio.sleep(due - time.monotonic())
-            body, sent = self.template.replace(b"@", b"%d" % (self.start + self.writes)), time.monotonic()
+            times = (self.start + self.samples + it for it in range(self.samples_per_write))
+            body, sent = b"\n".join(self.template.replace(b"@", b"%d" % it) for it in times), time.monotonic()
             head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
             writer.write(head.encode() + body)
             response = await reader.readuntil(b"\r\n\r\n")
             if not response.startswith(b"HTTP/1.1 204"):
                 sys.exit(f"a write failed: {response!r}")
-            self.writes += 1
+            self.samples += self.samples_per_write
             latencies.append(time.monotonic() - sent)
             due = max(due + interval, time.monotonic())
         writer.close()
@@ -197,19 +199,19 @@ def cost_per_write(nodes: list[Node], title: str, load: Callable[[], list[float]
 def verify(nodes: list[Node], agents: list[Agent]) -> None:
     """Counts the points of all agents, and then those of one through every node, as a dashboard would."""
     wait_until("the cluster is fully replicated", lambda: is_fully_replicated(nodes[0]), 0.2)
-    checks = [(nodes[0], "", sum(agent.writes for agent in agents))]
-    checks += [(node, "WHERE host = 'host-0000'", agents[0].writes) for node in nodes]
-    for node, condition, writes in checks:
+    checks = [(nodes[0], "", sum(agent.samples for agent in agents))]
+    checks += [(node, "WHERE host = 'host-0000'", agents[0].samples) for node in nodes]
+    for node, condition, samples in checks:
         found = sum(row["count"] for row in node.query(f"SELECT count(metric_0) FROM cpu {condition}"))
-        if found != writes * INPUTS["cpu"][0]:
-            sys.exit(f"the node on port {node.port} found {found} of {writes * INPUTS['cpu'][0]} points")
+        if found != samples * INPUTS["cpu"][0]:
+            sys.exit(f"the node on port {node.port} found {found} of {samples * INPUTS['cpu'][0]} points")
 
 
 def measure(options: argparse.Namespace, size: int) -> Figures:
     """Runs the fleet after the quiet loads, whose CPU time would otherwise include its background work."""
     results: dict[str, Figures] = {}
     with cluster(options, size) as nodes:
-        agents = [Agent(it, nodes[it % size], options.consistency) for it in range(options.agents)]
+        agents = [Agent(it, nodes[it % size], options) for it in range(max(options.agents))]
         # Creates the shard group and the fields, and retries while the new cluster is busy.
         nodes[0].write(agents[0].template.decode().replace("@", str(agents[0].start // 1000)).splitlines())
         wait_until("the cluster is fully replicated", lambda: is_fully_replicated(nodes[0]), 0.2)
@@ -221,8 +223,13 @@ def measure(options: argparse.Namespace, size: int) -> Figures:
         # Creates the fleet's series.
         write(agents, 0, 1)
         wait_until_idle(nodes, SETTLE_SECONDS)
-        title, load = f"{options.agents} agents", partial(write, agents, options.interval, options.seconds)
-        results[title] = cost_per_write(nodes, title, load, idle)
+        if options.interval:
+            title = f"{len(agents)} agents every {options.interval:g} s"
+            load = partial(write, agents, options.interval, max(options.interval, options.seconds))
+            results[title] = cost_per_write(nodes, title, load, idle)
+        for count in options.agents:
+            title, load = f"{count} agents", partial(write, agents[:count], 0, options.seconds)
+            results[title] = cost_per_write(nodes, title, load, idle)
         verify(nodes, agents)
         leased = cost_per_second(nodes, "After a query", options.seconds)
         results["After a query"] = {f"{name} per second": leased[name] for name in TRAFFIC_FIGURES}
@@ -238,9 +245,10 @@ def main() -> None:
     parser.add_argument("--cores", type=positive, default=1, help="the cores of each node")
     parser.add_argument("--replicas", type=positive, default=3, help="the replication factor")
     parser.add_argument("--consistency", choices=["any", "one", "quorum", "all"], default="one")
-    parser.add_argument("--agents", type=positive, default=GOAL_AGENTS, help="the size of the fleet")
-    parser.add_argument("--interval", type=float, default=0, help="seconds between the writes of each")
-    parser.add_argument("--seconds", type=positive, default=10, help="the length of each measurement")
+    parser.add_argument("--agents", nargs="+", type=positive, default=[GOAL_AGENTS], help="the fleet sizes")
+    parser.add_argument("--samples", type=positive, default=1, help="the samples of 30 lines in each write")
+    parser.add_argument("--interval", type=float, default=10, help="of the usual traffic; 0 skips it")
+    parser.add_argument("--seconds", type=positive, default=5, help="the length of each measurement")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.isolated:
@@ -249,7 +257,7 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     # Exit through the `finally` blocks, which stop the nodes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    syncs, name = {}, f"{options.agents} agents: WAL syncs per write"
+    syncs, name = {}, f"{max(options.agents)} agents: WAL syncs per write"
     for size in options.nodes:
         figures = measure(options, size)
         syncs[size] = figures[name]
@@ -257,7 +265,7 @@ def main() -> None:
             report(PART, f"{row} | {size} nodes", f"{value:.3f}")
     large, small = GOAL_SIZES
     if large in syncs and small in syncs:
-        goal = "at most 2" if (options.agents, options.interval) == (GOAL_AGENTS, 0) else ""
+        goal = "at most 2" if (max(options.agents), options.samples) == (GOAL_AGENTS, 1) else ""
         report(PART, f"{name} | {large} nodes over {small}", f"{syncs[large] / syncs[small]:.2f}", goal)
 
 

@@ -33,6 +33,15 @@ pub struct ShardStats {
     pub series_now: u64,
 }
 
+/// What a shard has received, returned by [`Store::shard_activity`](crate::store::Store::shard_activity).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShardActivity {
+    /// Since the store was opened.
+    pub points_written: u64,
+    /// The series that have, or recently had, rows in the cache.
+    pub series: u64,
+}
+
 /// An estimate of the writes to one or more shards. Rates follow from the timestamps of the points.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardLoad {

@@ -8,6 +8,7 @@
 mod anti_entropy;
 mod clocks;
 mod cluster;
+mod cluster_size;
 mod crash_recovery;
 mod deletes;
 mod fencing;

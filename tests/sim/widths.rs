@@ -1,6 +1,7 @@
 //! The number of shards in a new shard group follows the load.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tidemark::write::Consistency::All;
 use tidemark_engine::data::NodeId;
@@ -87,5 +88,52 @@ fn group_avoids_a_dead_node_whichever_core_creates_it() {
         sleep(&world, 35).await;
         node(&world, 0).write(1, "m v=1i 0").await.expect("write failed");
         assert_eq!(node(&world, 0).cores().view().current().shards_on(NodeId(3)).count(), 0);
+    });
+}
+
+async fn has_warning(world: &World) -> bool {
+    cells(&node(world, 0), "SHOW PROBLEMS").await.contains("narrow_shard_group")
+}
+
+/// Writes 2,400 points a second for a minute, which includes the whole time between two checks.
+async fn surge(world: &World) {
+    for _ in 0..12 {
+        for _ in 0..12 {
+            let time = node(world, 0).cores().runtime().wall_ns();
+            let lines = String::from_iter((0..1_000).map(|it| format!("m,s=s{} v=1i {}\n", it % 20, time + it)));
+            node(world, 0).write(0, &lines).await.expect("write failed");
+            world.simulation.runtime().sleep(Duration::from_micros(10)).await;
+        }
+        sleep(world, 5).await;
+    }
+}
+
+#[test]
+fn surge_on_a_group_from_before_the_cluster_grew_warns_until_the_runbook_is_followed() {
+    let (_, runbook) = include_str!("../../docs/runbooks.md").split_once("## Widen a narrow").expect("no runbook");
+    let blocks = Vec::from_iter(runbook.split("```sql").skip(1).filter_map(|it| it.split("```").next()));
+    let (widen, switch_back) = (blocks[0], blocks[1]);
+    simulate_cluster(async move |world| {
+        let follow = async |block: &str| {
+            for statement in block.trim().lines() {
+                cells(&node(&world, 0), &statement.replace("metrics", "db")).await;
+            }
+        };
+        start(&world, 1, 3, 1).await;
+        write(&world, -1, 10).await;
+        assert_eq!(write(&world, 0, 10).await.len(), 2);
+        for index in 1..NODES {
+            world.start(index, 3).await.expect("failed to start the node");
+        }
+        sleep(&world, 65).await;
+        assert!(!has_warning(&world).await, "a quiet group");
+        surge(&world).await;
+        assert!(has_warning(&world).await);
+        follow(widen).await;
+        assert_eq!(write(&world, 0, 100).await.len(), 3, "a new policy uses every core");
+        sleep(&world, 360).await;
+        assert!(!has_warning(&world).await, "the surge has moved");
+        follow(switch_back).await;
+        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m WHERE time < now() + 1d").await, "144120i");
     });
 }

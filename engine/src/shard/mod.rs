@@ -377,6 +377,11 @@ impl<D: Disk> Shard<D> {
         self.cache.borrow().clone()
     }
 
+    /// Returns the number of series that have, or recently had, rows in the caches.
+    pub(crate) fn active_series(&self) -> u64 {
+        self.cache.borrow().index().borrow().len() as u64
+    }
+
     /// Returns the size of the caches, including the bytes in the reorder buffer.
     pub(crate) fn cache_size(&self) -> CacheSize {
         let mut size = self.cache.borrow().size();

@@ -54,6 +54,7 @@ mod versions;
 pub use crate::shard::DIGEST_RANGES;
 pub use crate::wal::EntryKind;
 pub use background::Step;
+pub use commit::pause::CommitPacer;
 pub use digest::{Digest, DigestContext, RangeDigest};
 pub use import_position::ImportPosition;
 pub use live_fields::FileOrigin;

@@ -4,6 +4,7 @@
 
 use std::rc::Rc;
 
+use super::commit::pause::CommitPacer;
 use crate::codec::Format;
 use crate::data::{ShardGroupId, ShardRef};
 use crate::journal::{JournalOptions, Progress};
@@ -50,6 +51,8 @@ pub struct StoreOptions {
     pub wal_bytes_max: u64,
     /// Size of a WAL segment.
     pub wal_segment_bytes: u64,
+    /// Allows pauses between group commits, so that more writes share a sync.
+    pub commit_pacer: Option<Rc<dyn CommitPacer>>,
     /// Called with the WAL ID and the replay progress after each record.
     pub on_replay: Rc<dyn Fn(u64, Progress)>,
     /// The format of new files, until [`Store::set_file_format`](super::Store::set_file_format) changes it.
@@ -81,6 +84,7 @@ impl StoreOptions {
             full_cold_ns: 4 * 3600 * 1_000_000_000,
             wal_bytes_max: 256 << 20,
             wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
+            commit_pacer: None,
             on_replay: Rc::new(|_, _| {}),
             file_format: Format::Extended,
             cold_codec: false,

@@ -9,7 +9,7 @@ use crate::data::{ShardId, ShardRef};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::shard::MeasurementTally;
-use crate::stats::{ShardLoad, ShardStats, ShardsStats};
+use crate::stats::{ShardActivity, ShardLoad, ShardStats, ShardsStats};
 use crate::task::YieldBudget;
 
 /// Approximate cost of hashing and recording one measurement name.
@@ -35,6 +35,20 @@ impl<D: Disk> Store<D> {
             yield_budget.consume(SIZE_COST_NS).await;
         }
         sizes
+    }
+
+    /// Returns the activity of each of `shards`. Reads no files.
+    pub async fn shard_activity(&self, shards: Vec<ShardId>) -> Vec<(ShardId, ShardActivity)> {
+        let (yield_budget, mut found) = (YieldBudget::new(), Vec::with_capacity(shards.len()));
+        for id in shards {
+            let activity = self.0.shards.borrow().get(&id).map(|shard| ShardActivity {
+                points_written: shard.writes.get().points,
+                series: shard.active_series(),
+            });
+            found.push((id, activity.unwrap_or_default()));
+            yield_budget.consume(SIZE_COST_NS).await;
+        }
+        found
     }
 
     /// Estimates a shard's load. Counts series in the cache, the largest file and the newest file.

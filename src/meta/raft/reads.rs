@@ -39,7 +39,13 @@ impl Reads {
         }
         self.last_id += 1;
         self.rounds.push(Round { id: self.last_id, term: raft.term, confirmed_index: None, replies });
+        let earlier_messages = raft.msgs.len();
         raw_node.read_index(self.last_id.to_le_bytes().to_vec());
+        // The library also asks the learners, whose responses do not count. Every node's lease needs a round
+        // each second, so those messages would grow with the square of the cluster's size.
+        let mut heartbeats = raw_node.raft.msgs.split_off(earlier_messages);
+        heartbeats.retain(|message| raw_node.raft.prs().conf().voters().contains(message.to));
+        raw_node.raft.msgs.append(&mut heartbeats);
     }
 
     /// Records the rounds that a majority has confirmed.

@@ -50,6 +50,8 @@ struct Net {
     /// Percentage of messages that are lost, and of messages that are duplicated.
     loss_percent: Cell<u64>,
     next_incarnation: Cell<u64>,
+    /// The number of RPCs to each node.
+    calls: RefCell<BTreeMap<NodeId, u64>>,
 }
 
 impl Net {
@@ -71,6 +73,7 @@ struct SimTransport {
 impl RaftTransport for SimTransport {
     fn call(&self, node: NodeId, rpc: RaftRpc, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
         let (net, from, incarnation) = (Rc::clone(&self.net), self.from, self.incarnation);
+        *net.calls.borrow_mut().entry(node).or_default() += 1;
         Box::pin(async move {
             let is_alive = net.nodes.borrow().get(&from).is_some_and(|(current, _)| *current == incarnation);
             if !is_alive || body.len() > REQUEST_BYTES_MAX || net.should_drop(from, node) {
@@ -135,6 +138,7 @@ impl World {
             blocked_links: RefCell::default(),
             loss_percent: Cell::new(0),
             next_incarnation: Cell::new(0),
+            calls: RefCell::default(),
         };
         Rc::new(Self { net: Rc::new(net), disks: RefCell::default(), history: Rc::default() })
     }
@@ -535,6 +539,25 @@ fn only_voter_persists_its_term_before_sending_messages() {
         assert!(proposal.await.outcome.is_ok());
         world.runtime().sleep(Duration::from_secs(1)).await;
         assert!(learner_disk.changes() > before);
+        world.net.nodes.borrow_mut().clear();
+    });
+}
+
+#[test]
+fn read_index_asks_no_learner() {
+    let simulation = Simulation::new(12);
+    let handle = simulation.clone();
+    simulation.block_on(async move {
+        let world = stable_cluster(&handle, 4).await;
+        let leader = world.node(NodeId(1)).expect("the node is down");
+        world.net.calls.take();
+        for _ in 0..100 {
+            assert!(leader.read_index(Duration::from_secs(1)).await.is_some());
+        }
+        let mut calls = [2, 3, 4].map(|node| world.net.calls.borrow()[&NodeId(node)]);
+        calls.sort_unstable();
+        // The learner gets only the periodic heartbeats.
+        assert!(calls[0] < 25 && calls[1] >= 100, "{calls:?}");
         world.net.nodes.borrow_mut().clear();
     });
 }

@@ -7,7 +7,7 @@ use tidemark_engine::data::replica_state::WatermarkAdvance;
 use tidemark_engine::data::{FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
-use tidemark_engine::stats::{ShardLoad, ShardsStats};
+use tidemark_engine::stats::{ShardActivity, ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
@@ -147,6 +147,7 @@ pub enum CoreRequest {
     /// Returns the estimated bytes of each shard of the core.
     ShardSizes,
     ShardLoad(ShardRef),
+    ShardActivity(Vec<ShardId>),
     /// Imports or exports shard files.
     File(FileRequest),
 }
@@ -351,6 +352,7 @@ pub enum CoreReply {
     UnremovedShards(Vec<ShardId>),
     ShardSizes(Vec<(ShardId, u64)>),
     ShardLoad(Result<ShardLoad, Error>),
+    ShardActivity(Vec<(ShardId, ShardActivity)>),
     File(Result<Vec<u8>, Error>),
 }
 
@@ -378,6 +380,7 @@ impl CoreRequest {
             | Self::Leader
             | Self::ClusterActivity
             | Self::ShardLoad(_)
+            | Self::ShardActivity(_)
             | Self::CatchUp
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)

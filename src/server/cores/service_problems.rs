@@ -8,6 +8,7 @@ use std::rc::{Rc, Weak};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceProblem {
+    NarrowShardGroup,
     SubscriptionDropping,
     ContinuousQueryFailing,
     SeriesLimit,

@@ -32,7 +32,7 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention, series_limit};
 use crate::statement::executor::Executor;
-use crate::write::replicas::{PeerContext, RetryFilter, SendCredits, Streams};
+use crate::write::replicas::{Outbox, PeerContext, RetryFilter, SendCredits, Streams};
 use crate::write::{WriteBackend, Writer};
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
@@ -224,6 +224,7 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime: cores.runtime().clone(),
         write_timeout,
         send_credits: SendCredits::new(cores.memory().deliveries),
+        outbox: Outbox::default(),
         retry_filter: RetryFilter::new(cores.memory().retry_hashes),
         streams: Streams::new(cores.runtime().random()),
     });
@@ -234,6 +235,8 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime.spawn(Priority::Control, zone);
         let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone());
         runtime.spawn(Priority::Control, placement);
+        let narrow_groups = placement::narrow_groups::run(cores.clone(), config.engine.shards_per_node != 0);
+        runtime.spawn(Priority::Control, narrow_groups);
         runtime.spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         runtime.spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         runtime.spawn(Priority::Control, readiness::run(cores.clone(), Rc::clone(&nodes)));

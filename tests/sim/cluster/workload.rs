@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use tidemark::write::Consistency;
+use tidemark_engine::task::join::join_all;
 use tidemark_model::Value;
 use tidemark_query::result::{Cell, CollectingSink};
 
@@ -23,6 +24,9 @@ const LEVELS: [Consistency; 5] =
 /// The maximum pause between two requests of a client. Requests account for most of a seed's cost.
 const WRITE_PAUSE_MAX_MS: u64 = 1_200;
 const QUERY_PAUSE_MAX_MS: u64 = 2_000;
+
+/// Enough simultaneous writes to fill the window of each of two peers, so that the rest share a request.
+const BURST_WRITES: usize = 12;
 
 /// A client's connection to a core of a node.
 pub struct Client {
@@ -67,6 +71,7 @@ impl Run {
                 match random.below(40) {
                     0..3 => self.delete(&client, &mut random).await,
                     3 => self.drop_measurement(&client).await,
+                    4 if random.below(3) == 0 => Box::pin(self.write_burst(&client, &mut random)).await,
                     _ => self.write(&client, &mut random).await,
                 }
             }
@@ -138,6 +143,12 @@ impl Run {
             )
         });
         self.end(id, &result);
+    }
+
+    async fn write_burst(&self, client: &Client, random: &mut Random) {
+        let forks = (0..BURST_WRITES).map(|_| Random::new(random.next()));
+        join_all(forks.map(async |mut random| self.write(client, &mut random).await).collect()).await;
+        self.count("bursts", 1);
     }
 
     /// Returns the points of a recent write, or new points of one measurement and type.

@@ -105,6 +105,11 @@ impl World {
         Self::with_shape(seed, Shape { meta_nodes, ..Self::new(seed).shape })
     }
 
+    /// Like [`new`](Self::new), but with any number of nodes.
+    pub fn with_node_count(seed: u64, nodes: usize) -> Self {
+        Self::with_shape(seed, Shape { nodes, ..Self::new(seed).shape })
+    }
+
     pub(super) fn with_shape(seed: u64, shape: Shape) -> Self {
         let slot = |node_index| NodeSlot {
             disk: SimDisk::new(seed * 10 + node_index as u64),

@@ -3,14 +3,17 @@
 //!
 //! After startup, writes are deferred until the WAL has been replayed into the caches.
 
+pub(super) mod pause;
 pub(super) mod state;
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_lite::future::{yield_now, zip};
 use tidemark_memory::{Pool, Reservation};
 
+use self::pause::CommitPacer;
 use self::state::{CommitOperation, Completion, PendingCommit, version_min};
 use super::replication::Admission;
 use super::{ShardWrite, Store, WriteOutcome};
@@ -211,10 +214,15 @@ impl<D: Disk> Store<D> {
             }
             state.is_committing.set(true);
             state.committing.set(version_min(group.iter()));
-            self.commit(group).await;
+            let pacer = self.0.options.commit_pacer.as_deref();
+            let pacer = pacer.filter(|pacer| pause::is_crowded(&group) && pacer.is_enabled());
+            let append_time = self.commit(group, pacer).await;
             state.committing.set(None);
             state.is_committing.set(false);
             state.committed.raise();
+            if let Some(pacer) = pacer {
+                pause::wait(pacer, append_time, || state.queue_size().1).await;
+            }
         }
     }
 
@@ -236,8 +244,10 @@ impl<D: Disk> Store<D> {
         group
     }
 
-    async fn commit(&self, group: Vec<PendingCommit>) {
+    /// Returns how long the WAL took by the clock of `pacer`, or zero without one.
+    async fn commit(&self, group: Vec<PendingCommit>, pacer: Option<&dyn CommitPacer>) -> Duration {
         let inner = &*self.0;
+        let (now_ns, mut append_ns) = (|| pacer.map_or(0, CommitPacer::monotonic_ns), 0);
         let mut entries = Vec::new();
         for pending in &group {
             pending.work.append_wal_entries(&mut entries);
@@ -256,7 +266,9 @@ impl<D: Disk> Store<D> {
                     inner.latest_time_ns.get(),
                 );
                 inner.commit.is_appending.set(true);
+                let start_ns = now_ns();
                 let appended = wal.append(&entries).await;
+                append_ns = now_ns() - start_ns;
                 inner.commit.is_appending.set(false);
                 self.stop_on_write_error(appended)
             }
@@ -286,6 +298,7 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
+        Duration::from_nanos(append_ns)
     }
 
     /// Applies a durable write or delete to the caches and wakes its caller. `is_last` is true for the last

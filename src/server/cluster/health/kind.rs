@@ -85,6 +85,8 @@ kinds! {
     SeriesLimit = "series_limit", Warning, "a series limit needs attention",
         "if a node failed to count, fix the other problems; otherwise see SHOW SERIES LIMITS, fix the \
          sender, and drop the series or raise the limit";
+    NarrowShardGroup = "narrow_shard_group", Warning, "a shard group is too narrow for its load",
+        "the node's log names it; wait for the next group, or write to a new retention policy until then";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
 }
@@ -95,6 +97,7 @@ impl From<ServiceProblem> for Kind {
             ServiceProblem::SubscriptionDropping => Self::SubscriptionDropping,
             ServiceProblem::ContinuousQueryFailing => Self::ContinuousQueryFailing,
             ServiceProblem::SeriesLimit => Self::SeriesLimit,
+            ServiceProblem::NarrowShardGroup => Self::NarrowShardGroup,
         }
     }
 }
@@ -114,6 +117,7 @@ impl Kind {
             Self::SubscriptionDropping,
             Self::ContinuousQueryFailing,
             Self::SeriesLimit,
+            Self::NarrowShardGroup,
         ];
         !others.iter().any(|kind| kind.matches(problem))
     }

@@ -5,6 +5,7 @@
 //! removes the leaving owners.
 
 mod balance;
+pub(crate) mod narrow_groups;
 mod plan;
 mod rules;
 mod schedule;

@@ -7,6 +7,7 @@
 //! Only this module and [`super::start`] access a [`Store`].
 
 mod background;
+mod commit_pacer;
 mod corruption;
 mod digest;
 mod dropped_shards;
@@ -41,6 +42,7 @@ use super::message::Message;
 use super::{CoreRequest, Cores};
 
 pub(super) use background::{log_field_corruption, log_file_cleanup_problem, run_background_work};
+pub(super) use commit_pacer::ClusterPacer;
 pub(super) use corruption::CorruptionWatch;
 pub(crate) use server::Server;
 pub use services::NodeServices;

@@ -1,9 +1,8 @@
 //! Counts the acknowledgments of each batch until its consistency level is met or becomes impossible.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use tidemark_engine::data::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::ClusterMeta;
 
@@ -11,10 +10,9 @@ use super::deliveries::Deliveries;
 use super::oversized::OversizedBatches;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
-/// The in-flight batches of a write and their acknowledgments.
+/// The acknowledgments of a write's batches, which are identified by their index. It lives as long as the
+/// slowest delivery, so it holds no rows.
 pub(crate) struct AckTracker {
-    /// The methods identify a batch by its index in this list.
-    pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
     pub(super) oversized: OversizedBatches,
@@ -67,7 +65,7 @@ impl BatchAcks {
 }
 
 impl AckTracker {
-    pub(crate) fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
+    pub(crate) fn new(batches: &[Rc<RoutedBatch>], consistency: Consistency) -> Self {
         let batch_acks = batches.iter().map(|routed| {
             let outstanding = consistency.counted_owners(routed.shard()).count();
             let required = consistency.required_acks(outstanding);
@@ -81,28 +79,23 @@ impl AckTracker {
             }
         });
         let batch_acks = RefCell::new(batch_acks.collect());
-        let oversized = OversizedBatches::new(&batches);
-        let deliveries = Deliveries::new(&batches);
-        Self { batches, consistency, batch_acks, oversized, deliveries, changed: Signal::new() }
+        let oversized = OversizedBatches::new(batches);
+        let deliveries = Deliveries::new(batches);
+        Self { consistency, batch_acks, oversized, deliveries, changed: Signal::new() }
     }
 
-    /// Returns the indexes of the batches for each owner.
-    pub(crate) fn batches_by_owner(&self) -> BTreeMap<NodeId, Vec<usize>> {
-        let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (at, routed) in self.batches.iter().enumerate() {
-            for owner in &routed.shard().owners {
-                by_node.entry(owner.node).or_default().push(at);
-            }
-        }
-        by_node
+    pub(super) fn batch_count(&self) -> usize {
+        self.batch_acks.borrow().len()
     }
 
-    pub(crate) fn record_ack(&self, batch_index: usize, node: NodeId) {
-        self.record_response(batch_index, node, |batch_acks| batch_acks.acked += 1);
+    /// Records the response of an owner that counts toward the consistency level.
+    pub(super) fn record_ack(&self, batch_index: usize) {
+        self.record_response(batch_index, |batch_acks| batch_acks.acked += 1);
     }
 
-    pub(crate) fn record_rejection(&self, batch_index: usize, node: NodeId, error: WriteError) {
-        self.record_response(batch_index, node, |batch_acks| {
+    /// Like [`record_ack`](Self::record_ack).
+    pub(super) fn record_rejection(&self, batch_index: usize, error: WriteError) {
+        self.record_response(batch_index, |batch_acks| {
             if !matches!(error, WriteError::TooLarge(_)) {
                 batch_acks.error.get_or_insert(error);
                 return;
@@ -121,18 +114,14 @@ impl AckTracker {
     }
 
     /// Fails the batches whose shards are no longer in `meta`.
-    pub(crate) fn fail_dropped_shards(&self, meta: &ClusterMeta) {
-        let dropped = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(meta));
+    pub(crate) fn fail_dropped_shards(&self, batches: &[Rc<RoutedBatch>], meta: &ClusterMeta) {
+        let dropped = batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(meta));
         dropped.for_each(|(at, _)| self.mark_dropped(at));
     }
 
-    /// Applies `update` if `node` counts toward the consistency level, and wakes the waiting tasks.
-    fn record_response(&self, batch_index: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
-        if self.consistency.counted_owners(self.batches[batch_index].shard()).any(|owner| owner == node) {
-            let mut batch_acks = self.batch_acks.borrow_mut();
-            batch_acks[batch_index].outstanding -= 1;
-            update(&mut batch_acks[batch_index]);
-        }
+    fn record_response(&self, batch_index: usize, update: impl FnOnce(&mut BatchAcks)) {
+        self.batch_acks.borrow_mut()[batch_index].outstanding -= 1;
+        update(&mut self.batch_acks.borrow_mut()[batch_index]);
         self.changed.raise();
     }
 

@@ -11,15 +11,19 @@ use std::time::Duration;
 use futures_lite::future::{or, poll_once};
 use tidemark_engine::data::NodeId;
 use tidemark_memory::{Pool, Reservation};
+use tidemark_meta::ClusterMeta;
 use tidemark_runtime::Runtime;
 
-use super::acks::AckTracker;
+use super::delivery::Delivery;
 
 /// A few large batches and their copies. A higher limit would only move the queue elsewhere.
 const OWNER_BYTES_MAX: u64 = 64 << 20;
 
 /// An estimate for the task, the call and the bookkeeping of one delivery.
 const DELIVERY_BYTES: u64 = 4 << 10;
+
+/// An estimate for tracking the owners of one batch. Each delivery keeps that alive for the whole write.
+const TRACKED_BATCH_BYTES: u64 = 128;
 
 /// The credits of one core.
 pub(crate) struct SendCredits {
@@ -32,19 +36,26 @@ impl SendCredits {
         Self { total_bytes, pools: RefCell::default() }
     }
 
-    /// Reserves credit for delivering `batches` to `node`. Returns `None` if there is none within `timeout`,
-    /// or by the time that the write is decided.
+    /// Gives the credit of former nodes to the others.
+    pub(super) fn forget_removed_nodes(&self, meta: &ClusterMeta) {
+        let mut pools = self.pools.borrow_mut();
+        if pools.len() > meta.nodes.len() {
+            pools.retain(|node, _| meta.node(*node).is_some());
+        }
+    }
+
+    /// Reserves credit for a delivery. Returns `None` if there is none within `timeout`, or by the time that
+    /// the write is decided.
     pub(super) async fn reserve(
         &self,
         runtime: &Runtime,
-        acks: &AckTracker,
-        node: NodeId,
-        batches: &[usize],
+        delivery: &Delivery,
         timeout: Duration,
     ) -> Option<Reservation> {
-        // A delivery keeps all batches of the write alive, and copies its own.
-        let held = acks.batches.iter().chain(batches.iter().map(|index| &acks.batches[*index]));
-        let (pool, cost) = self.cost(node, held.map(|routed| routed.bytes() as u64).sum());
+        let acks = &delivery.acks;
+        // A delivery keeps its batches alive, and copies them.
+        let bytes = 2 * delivery.bytes() + TRACKED_BATCH_BYTES * acks.batch_count() as u64;
+        let (pool, cost) = self.cost(delivery.node, bytes);
         let mut reserving = pin!(pool.reserve(cost));
         if let Some(reserved) = poll_once(&mut reserving).await {
             return reserved.ok();

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use tidemark_engine::data::NodeId;
 
@@ -25,7 +26,7 @@ enum State {
 pub(super) struct Deliveries(RefCell<BTreeMap<(NodeId, usize), State>>);
 
 impl Deliveries {
-    pub(super) fn new(batches: &[RoutedBatch]) -> Self {
+    pub(super) fn new(batches: &[Rc<RoutedBatch>]) -> Self {
         let states = batches.iter().enumerate().flat_map(|(index, routed)| {
             routed.shard().owners.iter().map(move |owner| ((owner.node, index), State::InFlight))
         });
@@ -37,10 +38,10 @@ impl Deliveries {
     }
 
     /// Records that `node` missed the batches that it has not stored by now.
-    pub(super) fn finish(&self, node: NodeId, batches: &[RoutedBatch], lagging: &LaggingReplicas) {
+    pub(super) fn finish<'a>(&self, node: NodeId, batch: impl Fn(usize) -> &'a RoutedBatch, lagging: &LaggingReplicas) {
         for ((_, index), state) in self.0.borrow_mut().range_mut((node, 0)..=(node, usize::MAX)) {
             if matches!(state, State::Acknowledged { .. }) {
-                let write = &batches[*index].write;
+                let write = &batch(*index).write;
                 lagging.record_missed((write.shard, node), write.batch.version().timestamp);
             }
             *state = State::Missed;
@@ -50,7 +51,7 @@ impl Deliveries {
     /// Reports the owners that lack an acknowledged batch. Call this before responding to the client.
     pub(super) fn acknowledge(
         &self,
-        batches: &[RoutedBatch],
+        batches: &[Rc<RoutedBatch>],
         is_acknowledged: impl Fn(usize) -> bool,
         lagging: &LaggingReplicas,
     ) {

@@ -9,7 +9,7 @@
 //! 3. The batches get a version and a place in their [`streams`], and are tracked as in flight to each owner
 //!    (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others
-//!    ([`send`]).
+//!    ([`send`]). Small deliveries that wait for the same owner share a request ([`outbox`]).
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //!    If a shard's owners have changed by then, its batch is first sent again, because a new owner lacks it
@@ -34,6 +34,8 @@
 mod acks;
 mod credits;
 mod deliveries;
+mod delivery;
+mod outbox;
 mod oversized;
 mod retry_filter;
 mod send;
@@ -58,6 +60,7 @@ use crate::cores::destination::Destination;
 use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 pub(crate) use credits::SendCredits;
+pub(crate) use outbox::Outbox;
 pub(crate) use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
@@ -126,6 +129,7 @@ pub(crate) struct PeerContext {
     /// How long to wait for owners.
     pub write_timeout: Duration,
     pub send_credits: SendCredits,
+    pub outbox: Outbox,
     pub retry_filter: RetryFilter,
     pub streams: Streams,
 }
@@ -244,21 +248,22 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let promise = self.local.in_flight().hold_promise(version);
         let mut newest_epoch = 0;
         while !to_send.is_empty() {
-            let acks = self.start_deliveries(peers, std::mem::take(&mut to_send), consistency, version);
+            let sent = Vec::from_iter(to_send.drain(..).map(Rc::new));
+            let acks = self.start_deliveries(peers, &meta, &sent, consistency, version);
             let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
             let _ = peers.runtime.timeout(timeout, acks.changed.until(|| acks.is_decided())).await;
             let sent_at = std::mem::replace(&mut meta, self.local.metadata()).index;
             if !all_shards_exist || meta.index != sent_at {
-                acks.fail_dropped_shards(&meta);
+                acks.fail_dropped_shards(&sent, &meta);
             }
             let errors = acks.errors();
-            acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
+            acks.deliveries.acknowledge(&sent, |index| errors[index].is_none(), self.local.lagging());
             // A former owner rejects its batch, which also fails the batches that are still in flight.
             let should_retry = meta.index != sent_at
                 && peers.runtime.monotonic_ns() < deadline_ns
-                && acks.batches.iter().any(|routed| routed.has_new_owners_in(&meta));
+                && sent.iter().any(|routed| routed.has_new_owners_in(&meta));
             let outcomes = std::mem::take(&mut result_indexes).into_iter().zip(errors);
-            for ((index, error), routed) in outcomes.zip(&acks.batches) {
+            for ((index, error), routed) in outcomes.zip(&sent) {
                 let should_resend = match error {
                     Some(_) => should_retry,
                     None => meta.index != sent_at && routed.has_new_owners_in(&meta),

@@ -4,6 +4,7 @@
 //! delivered. Each owner then keeps the rows that it accepted, and fetches those that only others accepted.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 
 use tidemark_engine::task::notify::Signal;
 
@@ -24,7 +25,7 @@ struct BatchRejections {
 }
 
 impl OversizedBatches {
-    pub(super) fn new(batches: &[RoutedBatch]) -> Self {
+    pub(super) fn new(batches: &[Rc<RoutedBatch>]) -> Self {
         let batches = batches
             .iter()
             .map(|routed| BatchRejections { outstanding: routed.shard().owners.len(), may_fit: false });

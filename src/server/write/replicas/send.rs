@@ -9,13 +9,16 @@ use std::time::Duration;
 use tidemark_engine::data::{NodeId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
+use tidemark_meta::ClusterMeta;
 use tidemark_runtime::{PlainError, Priority};
 
 use super::acks::AckTracker;
+use super::outbox::Request;
+use super::delivery::Delivery;
 use super::{LocalReplica, PeerContext, WriteCoordinator};
-use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
+use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
-use crate::cluster::{NodeState, RpcMethod};
+use crate::cluster::NodeState;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// How long to wait for the local metadata to catch up with an owner's.
@@ -36,19 +39,23 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     pub(super) fn start_deliveries(
         &self,
         peers: &PeerContext,
-        batches: Vec<RoutedBatch>,
+        meta: &ClusterMeta,
+        batches: &[Rc<RoutedBatch>],
         consistency: Consistency,
         version: Version,
     ) -> Rc<AckTracker> {
+        peers.send_credits.forget_removed_nodes(meta);
+        peers.outbox.forget_removed_nodes(meta);
         let acks = Rc::new(AckTracker::new(batches, consistency));
-        for (node, batches) in acks.batches_by_owner() {
-            let (coordinator, acks) = (self.clone(), Rc::clone(&acks));
+        for delivery in Delivery::to_each_owner(batches, &acks, peers.nodes.local_id()) {
+            let (coordinator, node) = (self.clone(), delivery.node);
             let in_flight_guard = self.local.in_flight().begin(node, version);
             peers.runtime.spawn(Priority::Ingest, async move {
                 if let Some(peers) = coordinator.peers.get() {
-                    coordinator.deliver(peers, &acks, node, batches).await;
+                    coordinator.deliver(peers, &delivery).await;
                 }
-                acks.deliveries.finish(node, &acks.batches, coordinator.local.lagging());
+                let lagging = coordinator.local.lagging();
+                delivery.acks.deliveries.finish(node, |index| delivery.batch(index), lagging);
                 drop(in_flight_guard);
             });
         }
@@ -56,35 +63,36 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     }
 
     /// Delivers batches to one owner, and stores hints for those that it does not accept. Here and in
-    /// the functions below, a batch is identified by its index in `acks.batches`.
-    async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
+    /// the functions below, a batch is identified by its index in the write.
+    async fn deliver(&self, peers: &PeerContext, delivery: &Delivery) {
+        let (acks, node, batches) = (&delivery.acks, delivery.node, delivery.indexes());
         let is_local = node == peers.nodes.local_id();
         let rejected = match is_local {
-            true => self.write_local(peers, acks, node, &batches).await,
-            false => self.write_remote(peers, acks, node, &batches).await,
+            true => self.write_local(peers, delivery, &batches).await,
+            false => self.write_remote(peers, delivery, &batches).await,
         };
         let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
         let too_large: Vec<usize> = too_large.map(|(index, _)| *index).collect();
         acks.oversized.record_finished(&batches, &too_large);
         // A batch that the local node rejected needs no hint if the shard has no other owner. The client gets
         // the error instead.
-        let needs_hint = |index: &usize| !is_local || acks.batches[*index].shard().owners.len() > 1;
+        let needs_hint = |index: &usize| !is_local || delivery.batch(*index).shard().owners.len() > 1;
         let mut to_hint: Vec<usize> = rejected.iter().map(|(index, _)| *index).filter(needs_hint).collect();
         // At levels that count hints, a rejection is final only if the hint cannot be stored.
         let (awaiting_hint, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
-        failed.into_iter().for_each(|(index, error)| acks.record_rejection(index, node, error));
+        failed.into_iter().for_each(|(index, error)| delivery.record_rejection(index, error));
         for index in too_large {
             if !acks.oversized.may_fit(index).await {
                 to_hint.retain(|other| *other != index);
             }
         }
-        let hint_result = store_hints(peers, acks, node, &to_hint).await;
+        let hint_result = store_hints(peers, delivery, &to_hint).await;
         for (index, error) in awaiting_hint {
             match hint_result.is_ok() && to_hint.contains(&index) {
-                true => acks.record_ack(index, node),
-                false => acks.record_rejection(index, node, error),
+                true => delivery.record_ack(index),
+                false => delivery.record_rejection(index, error),
             }
         }
         if let Err(error) = hint_result
@@ -103,12 +111,11 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     async fn write_remote(
         &self,
         peers: &PeerContext,
-        acks: &AckTracker,
-        node: NodeId,
+        delivery: &Delivery,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let batch_epochs = batches.iter().map(|index| (*index, acks.batches[*index].shard().epoch)).collect();
-        let mut rejected = try_write_remote(peers, acks, node, batch_epochs).await;
+        let batch_epochs = batches.iter().map(|index| (*index, delivery.batch(*index).shard().epoch)).collect();
+        let mut rejected = try_write_remote(peers, delivery, batch_epochs).await;
         let Some(newest_epoch) = rejected.iter().filter_map(|(_, rejection)| rejection.new_epoch()).max()
         else {
             return rejected.into_iter().map(|(index, rejection)| (index, rejection.into())).collect();
@@ -120,9 +127,9 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         }
         let meta = self.local.metadata();
         let current_epoch = |index: usize| {
-            let ShardWrite { shard, group, .. } = &acks.batches[index].write;
+            let ShardWrite { shard, group, .. } = &delivery.batch(index).write;
             let shard = meta.live_group(*group)?.shard(*shard)?;
-            shard.has_replica_on(node).then_some(shard.epoch)
+            shard.has_replica_on(delivery.node).then_some(shard.epoch)
         };
         let retries: Vec<(usize, u64)> = rejected
             .extract_if(.., |(index, rejection)| {
@@ -131,7 +138,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             .filter_map(|(index, _)| Some((index, current_epoch(index)?)))
             .collect();
         if !retries.is_empty() {
-            rejected.extend(try_write_remote(peers, acks, node, retries).await);
+            rejected.extend(try_write_remote(peers, delivery, retries).await);
         }
         rejected.into_iter().map(|(index, rejection)| (index, rejection.into())).collect()
     }
@@ -140,11 +147,11 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     async fn write_local(
         &self,
         peers: &PeerContext,
-        acks: &AckTracker,
-        node: NodeId,
+        delivery: &Delivery,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let credit = peers.send_credits.reserve(&peers.runtime, acks, node, batches, peers.write_timeout);
+        let (acks, node) = (&delivery.acks, delivery.node);
+        let credit = peers.send_credits.reserve(&peers.runtime, delivery, peers.write_timeout);
         let Some(_credit) = credit.await else {
             let error = WriteError::Busy("too many writes are in flight on this node".to_owned());
             return batches.iter().map(|index| (*index, error.clone())).collect();
@@ -152,20 +159,20 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let write = async |parts: &[Part<'_>]| {
             let local_batches = parts
                 .iter()
-                .map(|(position, part)| acks.batches[batches[*position]].with_batch(part.as_ref().clone()));
+                .map(|(position, part)| delivery.batch(batches[*position]).with_batch(part.as_ref().clone()));
             Ok::<_, Infallible>(self.local.write(local_batches.collect(), Consistency::One).await)
         };
         let Ok(results) =
-            send_in_parts(batches.iter().map(|index| &acks.batches[*index].write.batch), write).await;
+            send_in_parts(batches.iter().map(|index| &delivery.batch(*index).write.batch), write).await;
         let mut rejected = Vec::new();
         for (index, result) in batches.iter().zip(results) {
             match result {
                 Ok(outcome) if outcome.is_refused => {
-                    acks.record_rejection(*index, node, refusal(peers, node))
+                    delivery.record_rejection(*index, refusal(peers, node))
                 }
                 Ok(_) => {
                     acks.deliveries.record_stored(*index, node);
-                    acks.record_ack(*index, node);
+                    delivery.record_ack(*index);
                 }
                 Err(error) => rejected.push((*index, error)),
             }
@@ -229,10 +236,10 @@ impl From<Rejection> for WriteError {
 /// respond. None of them is then returned as rejected.
 async fn try_write_remote(
     peers: &PeerContext,
-    acks: &AckTracker,
-    node: NodeId,
+    delivery: &Delivery,
     batch_epochs: Vec<(usize, u64)>,
 ) -> Vec<(usize, Rejection)> {
+    let (acks, node) = (&delivery.acks, delivery.node);
     let batches: Vec<usize> = batch_epochs.iter().map(|(index, _)| *index).collect();
     let reject_all = |reason: String| -> Vec<(usize, Rejection)> {
         batches.iter().map(|index| (*index, Rejection::Other(reason.clone()))).collect()
@@ -246,11 +253,11 @@ async fn try_write_remote(
         (Consistency::Any | Consistency::Reachable, _) => HINT_DELAY_MIN,
         _ => peers.write_timeout,
     };
-    let Some(_credit) = peers.send_credits.reserve(&peers.runtime, acks, node, &batches, timeout).await
+    let Some(_credit) = peers.send_credits.reserve(&peers.runtime, delivery, timeout).await
     else {
         return reject_all(format!("too many writes are in flight to node {}", peers.nodes.name(node)));
     };
-    let mut call = pin!(send(peers, acks, node, &batch_epochs));
+    let mut call = pin!(send(peers, delivery, &batch_epochs));
     let response = match (acks.consistency, state) {
         (Consistency::Any, NodeState::Up { reply_ns }) => {
             let hint_delay = Duration::from_nanos(reply_ns.saturating_mul(HINT_DELAY_FACTOR));
@@ -267,9 +274,9 @@ async fn try_write_remote(
     let response = match response {
         Some(response) => response,
         None => {
-            let is_hinted = store_hints(peers, acks, node, &batches).await.is_ok();
+            let is_hinted = store_hints(peers, delivery, &batches).await.is_ok();
             if is_hinted {
-                batches.iter().for_each(|index| acks.record_ack(*index, node));
+                batches.iter().for_each(|index| delivery.record_ack(*index));
             }
             let late_response = call.await;
             if is_hinted {
@@ -286,8 +293,8 @@ async fn try_write_remote(
     let mut rejected = Vec::new();
     for (index, result) in batches.iter().copied().zip(results) {
         match result {
-            ReplicaWriteResult::Stored => acks.record_ack(index, node),
-            ReplicaWriteResult::Refused => acks.record_rejection(index, node, refusal(peers, node)),
+            ReplicaWriteResult::Stored => delivery.record_ack(index),
+            ReplicaWriteResult::Refused => delivery.record_rejection(index, refusal(peers, node)),
             ReplicaWriteResult::ShardDropped => acks.mark_dropped(index),
             ReplicaWriteResult::OwnersChanged(epoch) => {
                 rejected.push((index, Rejection::OwnersChanged(epoch)))
@@ -306,27 +313,37 @@ async fn try_write_remote(
 /// is sent after the write timeout.
 async fn send(
     peers: &PeerContext,
-    acks: &AckTracker,
-    node: NodeId,
+    delivery: &Delivery,
     batch_epochs: &[(usize, u64)],
 ) -> Result<Vec<ReplicaWriteResult>, PlainError> {
+    let (acks, node) = (&delivery.acks, delivery.node);
     let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
+    let is_late = || peers.runtime.monotonic_ns() > deadline_ns;
     let call = async |parts: &[Part<'_>]| {
-        if peers.runtime.monotonic_ns() > deadline_ns {
+        let encode = |body: &mut Vec<u8>| {
+            body.reserve(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
+            for (position, part) in parts {
+                let (index, epoch) = batch_epochs[*position];
+                let ShardWrite { shard, group, .. } = &delivery.batch(index).write;
+                encode_batch(body, *shard, *group, epoch, part.as_bytes());
+            }
+        };
+        let plain_bytes = parts.iter().map(|(_, part)| part.plain_len()).sum();
+        let request =
+            Request { node, peer_count: delivery.peer_count, batch_count: parts.len(), plain_bytes, encode };
+        if !is_late()
+            && let Some(results) = request.try_share(peers).await
+        {
+            return results;
+        }
+        if is_late() {
             let node = peers.nodes.name(node);
-            return Err(format!("node {node} did not store all parts of a large write in time").into());
+            return Err(format!("node {node} did not store all parts of a write in time").into());
         }
-        let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
-        for (position, part) in parts {
-            let (index, epoch) = batch_epochs[*position];
-            let ShardWrite { shard, group, .. } = &acks.batches[index].write;
-            encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
-        }
-        let response = peers.nodes.call(node, RpcMethod::Write, body, peers.write_timeout).await;
-        write_results_from_rpc(response, parts.len())
+        request.send_alone(peers).await
     };
     let results =
-        send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await?;
+        send_in_parts(batch_epochs.iter().map(|(index, _)| &delivery.batch(*index).write.batch), call).await?;
     for ((index, _), _) in batch_epochs.iter().zip(&results).filter(|(_, result)| result.is_stored()) {
         acks.deliveries.record_stored(*index, node);
     }
@@ -336,17 +353,16 @@ async fn send(
 /// Stores batches as hints for a node. They are durable on success.
 async fn store_hints(
     peers: &PeerContext,
-    acks: &AckTracker,
-    node: NodeId,
+    delivery: &Delivery,
     batches: &[usize],
 ) -> Result<(), tidemark_engine::Error> {
     if batches.is_empty() {
         return Ok(());
     }
     let entry = |index: &usize| {
-        let ShardWrite { shard, group, batch } = &acks.batches[*index].write;
+        let ShardWrite { shard, group, batch } = &delivery.batch(*index).write;
         Entry::Write { shard: *shard, group: *group, batch: batch.as_bytes() }
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
-    peers.hints.enqueue(node, &entries).await
+    peers.hints.enqueue(delivery.node, &entries).await
 }

@@ -1,5 +1,6 @@
 //! Tests of replication to healthy, unreachable, hung and full owners in a mock cluster.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use tidemark_engine::Error;
@@ -21,7 +22,11 @@ use crate::cluster::replication::remote_write::{ReplicaWriteResult, decode_batch
 use crate::cluster::{NodeState, ResponseStream, RpcError, RpcMethod};
 use crate::write::{WriteRequest, WriteSummary, Writer};
 
+#[path = "sharing_tests.rs"]
+mod sharing;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
+const SLOW_REPLY_MS: u64 = 200;
 
 /// The simulated condition of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +48,14 @@ enum Condition {
     RejectsRows(&'static [i64]),
     /// Stores a write, but is meanwhile replaced as its shard's only owner by this node.
     ReplacedBy(u64),
+    /// Responds after `SLOW_REPLY_MS`.
+    Slow,
+    /// Rejects all batches of a request that has a row with this timestamp.
+    FailsOnRow(i64),
+    /// Refuses only the batch that has a row with this timestamp.
+    RefusesRow(i64),
+    /// The coordinator never finishes storing a hint.
+    HintsHang,
 }
 
 impl Condition {
@@ -60,6 +73,9 @@ struct Cluster {
     conditions: RefCell<BTreeMap<u64, Condition>>,
     /// The node and the rows' field types of each stored batch.
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
+    /// The node and the number of batches of each write request.
+    requests: RefCell<Vec<(u64, usize)>>,
+    last_version: Cell<u64>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
@@ -127,8 +143,9 @@ impl Nodes for Node {
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let cluster = Rc::clone(&self.0);
         Box::pin(async move {
-            cluster.runtime.sleep(Duration::from_millis(1)).await;
             let condition = cluster.condition(node.0);
+            let reply_ms = if condition == Condition::Slow { SLOW_REPLY_MS } else { 1 };
+            cluster.runtime.sleep(Duration::from_millis(reply_ms)).await;
             if condition == Condition::Hung {
                 cluster.runtime.sleep(timeout).await;
                 return Err(RpcError::Unknown(format!("node {node} did not respond in time")));
@@ -145,6 +162,7 @@ impl Nodes for Node {
                 return Ok(response);
             }
             let requests = decode_batches(&body).expect("failed to decode the batches");
+            cluster.requests.borrow_mut().push((node.0, requests.len()));
             if requests.iter().any(|request| condition.is_too_large(&request.write.batch)) {
                 return Err(RpcError::TooLarge);
             }
@@ -155,8 +173,15 @@ impl Nodes for Node {
                 (group.shards[0].epoch, meta.index) = (2, 2);
                 cluster.meta.replace(Arc::new(meta));
             }
-            for request in requests {
+            let has_row = |batch: &Batch, time| batch.rows().any(|row| row.timestamp == time);
+            for request in &requests {
                 match condition {
+                    Condition::FailsOnRow(time) if requests.iter().any(|it| has_row(&it.write.batch, time)) => {
+                        ReplicaWriteResult::Rejected("the shard is closed".to_owned()).put(&mut response)
+                    }
+                    Condition::RefusesRow(time) if has_row(&request.write.batch, time) => {
+                        ReplicaWriteResult::Refused.put(&mut response)
+                    }
                     Condition::Full => {
                         ReplicaWriteResult::Rejected("write pool is full".to_owned()).put(&mut response)
                     }
@@ -197,6 +222,9 @@ impl Hints for Node {
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<(), Error>> {
         let (cluster, count) = (Rc::clone(&self.0), entries.len());
         Box::pin(async move {
+            if cluster.condition(1) == Condition::HintsHang {
+                std::future::pending::<()>().await;
+            }
             cluster.hinted.borrow_mut().extend(std::iter::repeat_n(node.0, count));
             Ok(())
         })
@@ -225,7 +253,8 @@ impl Backend for Node {
     }
 
     fn next_write_version(&self) -> Version {
-        Version::new(1, 1)
+        self.0.last_version.set(self.0.last_version.get() + 1);
+        Version::new(self.0.last_version.get(), 1)
     }
 
     async fn write(
@@ -354,18 +383,20 @@ struct WriteReport {
     elapsed: Duration,
 }
 
-fn write_to(
+/// Runs `test` with the coordinator's writer.
+fn simulate<T: 'static>(
     meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
-    level: Consistency,
-    lines: &'static str,
-) -> WriteReport {
+    test: impl AsyncFnOnce(Rc<Cluster>, Writer<WriteCoordinator<Node>>) -> T + 'static,
+) -> T {
     let simulation = Simulation::new(7);
     let runtime = simulation.runtime();
     let cluster = Rc::new(Cluster {
         runtime: runtime.clone(),
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
+        requests: RefCell::default(),
+        last_version: Cell::default(),
         hinted: RefCell::default(),
         registered_types: RefCell::default(),
         meta: RefCell::new(meta),
@@ -382,10 +413,15 @@ fn write_to(
             streams: Streams::new(1),
             write_timeout: TIMEOUT,
             send_credits: SendCredits::new(192 << 20),
+            outbox: Outbox::default(),
             retry_filter: RetryFilter::new(1_000),
         });
-        let writer = Writer::new(coordinator);
-        let request = WriteRequest {
+        test(cluster, Writer::new(coordinator)).await
+    })
+}
+
+fn request(level: Consistency) -> WriteRequest<'static> {
+        WriteRequest {
             database: "db",
             retention_policy: "",
             destination_id: None,
@@ -394,7 +430,17 @@ fn write_to(
             now: 0,
             unsigned: false,
             validate_keys: false,
-        };
+        }
+}
+
+fn write_to(
+    meta: Arc<ClusterMeta>,
+    conditions: &[(u64, Condition)],
+    level: Consistency,
+    lines: &'static str,
+) -> WriteReport {
+    simulate(meta, conditions, async move |cluster, writer| {
+        let (runtime, request) = (cluster.runtime.clone(), request(level));
         let start_ns = runtime.monotonic_ns();
         let result = writer.write_lines(&request, lines.as_bytes()).await;
         let elapsed = Duration::from_nanos(runtime.monotonic_ns() - start_ns);

@@ -281,8 +281,11 @@ impl Tracker {
         self.list_reachable(&mut plan.progress, step.now_ns);
         let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
         plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);
-        // A node that is about to flush its cache needs a recent watermark, to write few row versions.
-        plan.is_urgent |= self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
+        // A node that is about to flush its cache needs a recent watermark, to write few row versions. Its
+        // own polls raise that, so its peers need not hurry.
+        let local = self.members.get(&self.local_node).and_then(Member::fresh_status);
+        plan.is_urgent |= local.is_some_and(|status| status.is_busy);
+        plan.is_urgent |= self.fresh_statuses().any(|status| !status.is_complete);
         plan.is_urgent |=
             self.members.values().any(|it| it.snapshot.is_none() && it.is_returning(step.now_ns));
         self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());

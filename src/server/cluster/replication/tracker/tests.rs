@@ -22,6 +22,7 @@ struct Node {
     incarnation: Option<u64>,
     promise: u64,
     pending: Vec<(NodeId, u64)>,
+    is_busy: bool,
 }
 
 struct Cluster {
@@ -69,7 +70,7 @@ impl Cluster {
             },
         ]);
         commands.for_each(|command| drop(apply(&mut meta, &command).expect("failed to apply a command")));
-        let node = Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new() };
+        let node = Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new(), is_busy: false };
         let mut cluster =
             Self { meta, tracker: Tracker::new(LOCAL), nodes: vec![node; count as usize], now_ns: 0 };
         cluster.steps(2);
@@ -94,6 +95,7 @@ impl Cluster {
                 replicas: vec![(self.shard().id, node.state.clone())],
                 cursor: Cursor { incarnation, by_core: vec![1] },
                 is_complete: true,
+                is_busy: node.is_busy,
                 ..ReplicationStatus::default()
             });
             self.tracker.record(id, status, self.now_ns, self.now_ns + 1);
@@ -132,6 +134,15 @@ fn watermark_stops_after_the_newest_batch_and_the_shard_becomes_idle() {
     cluster.promise(50);
     assert_eq!(cluster.watermark_after(3), 10);
     assert!(cluster.tracker.active.is_empty());
+}
+
+#[test]
+fn only_a_node_that_is_busy_itself_polls_more_often() {
+    for (busy_node, is_urgent) in [(0, true), (1, false)] {
+        let mut cluster = Cluster::new(3);
+        cluster.nodes[busy_node].is_busy = true;
+        assert_eq!(cluster.step().is_urgent, is_urgent);
+    }
 }
 
 #[test]
