@@ -88,10 +88,17 @@ mod tests {
         let (database, retention_policy, unreachable) = ("db".to_owned(), String::new(), Vec::new());
         let create = [
             Command::CreateDatabase { name: database.clone(), spec, autocreate: true },
-            Command::CreateShardGroup { database, retention_policy, timestamp: 0, shards_per_node, unreachable },
+            Command::CreateShardGroup {
+                database,
+                retention_policy,
+                timestamp: 0,
+                shards_per_node,
+                unreachable,
+            },
         ];
         let mut meta = ClusterMeta::default();
-        for command in (1..=nodes_before).map(node).chain(create).chain((nodes_before + 1..=nodes).map(node)) {
+        for command in (1..=nodes_before).map(node).chain(create).chain((nodes_before + 1..=nodes).map(node))
+        {
             apply(&mut meta, &command).expect("failed to apply a command");
         }
         meta
@@ -102,8 +109,10 @@ mod tests {
         // The results are for a quiet policy, 10,000 series, 2,000 and 30,000 points a second, per shard.
         let check = |meta: ClusterMeta, is_width_fixed, expected: [bool; 4]| {
             let narrowness = meta.narrowness(meta.live_shards().next().expect("no shard").0, is_width_fixed);
-            let loads = [(900, 900), (100, 10_000), (2_000, 1), (30_000, 1)]
-                .map(|(points_per_second, series)| ShardLoad { points_per_second, bytes_per_second: 0, series });
+            let loads =
+                [(900, 900), (100, 10_000), (2_000, 1), (30_000, 1)].map(|(points_per_second, series)| {
+                    ShardLoad { points_per_second, bytes_per_second: 0, series }
+                });
             assert_eq!(loads.map(|load| narrowness.is_some_and(|it| it.is_exceeded_by(&load))), expected);
         };
         check(cluster(1, 4, 2), false, [false, true, true, true]);

@@ -25,7 +25,11 @@ struct Fleet {
     sent: Cell<u64>,
 }
 
-fn simulate<T: Send + 'static>(nodes: usize, sync_ms: u64, test: impl AsyncFnOnce(&Fleet) -> T + Send + 'static) -> T {
+fn simulate<T: Send + 'static>(
+    nodes: usize,
+    sync_ms: u64,
+    test: impl AsyncFnOnce(&Fleet) -> T + Send + 'static,
+) -> T {
     let (sender, result) = flume::bounded(1);
     with_large_stack(move || {
         let world = Rc::new(World::with_node_count(1, nodes));

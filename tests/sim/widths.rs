@@ -100,7 +100,8 @@ async fn surge(world: &World) {
     for _ in 0..12 {
         for _ in 0..12 {
             let time = node(world, 0).cores().runtime().wall_ns();
-            let lines = String::from_iter((0..1_000).map(|it| format!("m,s=s{} v=1i {}\n", it % 20, time + it)));
+            let lines =
+                String::from_iter((0..1_000).map(|it| format!("m,s=s{} v=1i {}\n", it % 20, time + it)));
             node(world, 0).write(0, &lines).await.expect("write failed");
             world.simulation.runtime().sleep(Duration::from_micros(10)).await;
         }
@@ -110,7 +111,8 @@ async fn surge(world: &World) {
 
 #[test]
 fn surge_on_a_group_from_before_the_cluster_grew_warns_until_the_runbook_is_followed() {
-    let (_, runbook) = include_str!("../../docs/runbooks.md").split_once("## Widen a narrow").expect("no runbook");
+    let (_, runbook) =
+        include_str!("../../docs/runbooks.md").split_once("## Widen a narrow").expect("no runbook");
     let blocks = Vec::from_iter(runbook.split("```sql").skip(1).filter_map(|it| it.split("```").next()));
     let (widen, switch_back) = (blocks[0], blocks[1]);
     simulate_cluster(async move |world| {
@@ -134,6 +136,9 @@ fn surge_on_a_group_from_before_the_cluster_grew_warns_until_the_runbook_is_foll
         sleep(&world, 360).await;
         assert!(!has_warning(&world).await, "the surge has moved");
         follow(switch_back).await;
-        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m WHERE time < now() + 1d").await, "144120i");
+        assert_eq!(
+            cells(&node(&world, 0), "SELECT count(v) FROM m WHERE time < now() + 1d").await,
+            "144120i"
+        );
     });
 }

@@ -29,8 +29,9 @@ use tidemark_runtime::{LocalFuture, PlainError, Priority, Runtime, SharedAtomics
 
 use super::placement::type_authority_core;
 use super::serve::{
-    ClusterPacer, CorruptionWatch, NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
-    log_file_cleanup_problem, propagate_read_only, run_background_work, run_mailbox_loop,
+    ClusterPacer, CorruptionWatch, NodeServices, Server, fence_on_meta_failure, follow_metadata,
+    log_field_corruption, log_file_cleanup_problem, propagate_read_only, run_background_work,
+    run_mailbox_loop,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
@@ -319,7 +320,10 @@ fn store_options(
         full_cold_ns: setup.full_cold_ns,
         wal_segment_bytes: setup.wal_segment_bytes,
         wal_bytes_max: setup.wal_bytes_max,
-        commit_pacer: Some(Rc::new(ClusterPacer { runtime: cores.runtime().clone(), view: cores.view().clone() })),
+        commit_pacer: Some(Rc::new(ClusterPacer {
+            runtime: cores.runtime().clone(),
+            view: cores.view().clone(),
+        })),
         file_format: meta.file_format(),
         cold_codec: setup.cold_codec,
         scrub_interval_ns: setup.scrub_interval_ns,

@@ -1,4 +1,4 @@
-//! The pause between two group commits, which lets more writes share a sync. See decision 022.
+//! The pause between two group commits, which lets more writes share a sync. See decision 024.
 //!
 //! ```text
 //! |  append: t  | t/4 | t/4 | t/4 |  append  |

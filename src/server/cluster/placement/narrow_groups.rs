@@ -91,7 +91,8 @@ async fn activity(
 ) -> BTreeMap<ShardId, ShardActivity> {
     let mut all = BTreeMap::new();
     for (core, shards) in shards_by_core {
-        if let Ok(CoreReply::ShardActivity(found)) = cores.call(core, CoreRequest::ShardActivity(shards)).await
+        if let Ok(CoreReply::ShardActivity(found)) =
+            cores.call(core, CoreRequest::ShardActivity(shards)).await
         {
             all.extend(found);
         }

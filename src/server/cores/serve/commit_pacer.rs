@@ -1,4 +1,4 @@
-//! Enables the pause between group commits in large clusters. See decision 022.
+//! Enables the pause between group commits in large clusters. See decision 024.
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -269,7 +269,9 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::File(request) => CoreReply::File(self.serve_file_request(request).await),
             CoreRequest::ShardLoad(shard) => CoreReply::ShardLoad(self.store.shard_load(shard).await),
-            CoreRequest::ShardActivity(shards) => CoreReply::ShardActivity(self.store.shard_activity(shards).await),
+            CoreRequest::ShardActivity(shards) => {
+                CoreReply::ShardActivity(self.store.shard_activity(shards).await)
+            }
             CoreRequest::ShardSizes => CoreReply::ShardSizes(self.store.shard_sizes().await),
             CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
         }

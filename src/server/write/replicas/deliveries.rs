@@ -38,7 +38,12 @@ impl Deliveries {
     }
 
     /// Records that `node` missed the batches that it has not stored by now.
-    pub(super) fn finish<'a>(&self, node: NodeId, batch: impl Fn(usize) -> &'a RoutedBatch, lagging: &LaggingReplicas) {
+    pub(super) fn finish<'a>(
+        &self,
+        node: NodeId,
+        batch: impl Fn(usize) -> &'a RoutedBatch,
+        lagging: &LaggingReplicas,
+    ) {
         for ((_, index), state) in self.0.borrow_mut().range_mut((node, 0)..=(node, usize::MAX)) {
             if matches!(state, State::Acknowledged { .. }) {
                 let write = &batch(*index).write;

@@ -32,7 +32,12 @@ impl Delivery {
             }
         }
         let peer_count = by_node.len() - usize::from(by_node.contains_key(&local_node));
-        by_node.into_iter().map(move |(node, batches)| Self { node, acks: Rc::clone(acks), peer_count, batches })
+        by_node.into_iter().map(move |(node, batches)| Self {
+            node,
+            acks: Rc::clone(acks),
+            peer_count,
+            batches,
+        })
     }
 
     pub(super) fn indexes(&self) -> Vec<usize> {

@@ -1,4 +1,4 @@
-//! Combines the small deliveries that wait for one peer into one `Write` request. See decision 022.
+//! Combines the small deliveries that wait for one peer into one `Write` request. See decision 024.
 //!
 //! A core has a *window* of unanswered small requests for each peer. While it has room, a delivery is sent at
 //! once. Otherwise the delivery joins the peer's next request, which leaves when the window has room, when it

@@ -13,12 +13,12 @@ use tidemark_meta::ClusterMeta;
 use tidemark_runtime::{PlainError, Priority};
 
 use super::acks::AckTracker;
-use super::outbox::Request;
 use super::delivery::Delivery;
+use super::outbox::Request;
 use super::{LocalReplica, PeerContext, WriteCoordinator};
+use crate::cluster::NodeState;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
-use crate::cluster::NodeState;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// How long to wait for the local metadata to catch up with an owner's.
@@ -114,7 +114,8 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         delivery: &Delivery,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let batch_epochs = batches.iter().map(|index| (*index, delivery.batch(*index).shard().epoch)).collect();
+        let batch_epochs =
+            batches.iter().map(|index| (*index, delivery.batch(*index).shard().epoch)).collect();
         let mut rejected = try_write_remote(peers, delivery, batch_epochs).await;
         let Some(newest_epoch) = rejected.iter().filter_map(|(_, rejection)| rejection.new_epoch()).max()
         else {
@@ -167,9 +168,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let mut rejected = Vec::new();
         for (index, result) in batches.iter().zip(results) {
             match result {
-                Ok(outcome) if outcome.is_refused => {
-                    delivery.record_rejection(*index, refusal(peers, node))
-                }
+                Ok(outcome) if outcome.is_refused => delivery.record_rejection(*index, refusal(peers, node)),
                 Ok(_) => {
                     acks.deliveries.record_stored(*index, node);
                     delivery.record_ack(*index);
@@ -253,8 +252,7 @@ async fn try_write_remote(
         (Consistency::Any | Consistency::Reachable, _) => HINT_DELAY_MIN,
         _ => peers.write_timeout,
     };
-    let Some(_credit) = peers.send_credits.reserve(&peers.runtime, delivery, timeout).await
-    else {
+    let Some(_credit) = peers.send_credits.reserve(&peers.runtime, delivery, timeout).await else {
         return reject_all(format!("too many writes are in flight to node {}", peers.nodes.name(node)));
     };
     let mut call = pin!(send(peers, delivery, &batch_epochs));
@@ -343,7 +341,8 @@ async fn send(
         request.send_alone(peers).await
     };
     let results =
-        send_in_parts(batch_epochs.iter().map(|(index, _)| &delivery.batch(*index).write.batch), call).await?;
+        send_in_parts(batch_epochs.iter().map(|(index, _)| &delivery.batch(*index).write.batch), call)
+            .await?;
     for ((index, _), _) in batch_epochs.iter().zip(&results).filter(|(_, result)| result.is_stored()) {
         acks.deliveries.record_stored(*index, node);
     }

@@ -77,7 +77,8 @@ fn slow_peer_delays_a_request_only_briefly() {
 #[test]
 fn each_write_to_a_hung_peer_is_hinted_once() {
     for (level, status) in [(Consistency::Any, 204), (Consistency::One, 503)] {
-        let (cluster, outcomes) = write_together(only_on_node_2(), &[(2, Condition::Hung)], points(50, level));
+        let (cluster, outcomes) =
+            write_together(only_on_node_2(), &[(2, Condition::Hung)], points(50, level));
         assert!(outcomes.iter().all(|outcome| outcome.0 == status), "{outcomes:?}");
         assert_eq!(*cluster.hinted.borrow(), [2; 50]);
     }
@@ -86,7 +87,8 @@ fn each_write_to_a_hung_peer_is_hinted_once() {
 #[test]
 fn write_that_spoils_a_shared_request_fails_alone() {
     for (condition, status) in [(Condition::RejectsRows(&[30]), 413), (Condition::FailsOnRow(30), 503)] {
-        let (cluster, outcomes) = write_together(only_on_node_2(), &[(2, condition)], points(50, Consistency::One));
+        let (cluster, outcomes) =
+            write_together(only_on_node_2(), &[(2, condition)], points(50, Consistency::One));
         assert!(request_sizes(&cluster, 2).contains(&34));
         assert_eq!((failed(&outcomes), cluster.stored.borrow().len()), (vec![(30, status)], 49));
     }
@@ -132,7 +134,8 @@ fn one_shard_per_node(nodes: u64) -> Arc<ClusterMeta> {
         owners: vec![ShardOwner { node: NodeId(id), slot: 0, state: OwnerState::Serving }],
     };
     let policy = Arc::make_mut(&mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0]);
-    policy.shard_groups.get_mut(ShardGroupId(1)).expect("no shard group").shards = (1..=nodes).map(shard).collect();
+    policy.shard_groups.get_mut(ShardGroupId(1)).expect("no shard group").shards =
+        (1..=nodes).map(shard).collect();
     Arc::new(meta)
 }
 
@@ -144,6 +147,9 @@ fn as_many_large_writes_fit_in_flight_on_thirty_nodes_as_on_three() {
         let bodies = vec![(Consistency::One, lines.clone()); 20];
         let (_, outcomes) = write_together(one_shard_per_node(nodes), &conditions, bodies);
         // A write that had to wait for credit would take two responses.
-        assert!(outcomes.iter().all(|(status, ms)| *status == 204 && *ms < 2 * SLOW_REPLY_MS), "{outcomes:?}");
+        assert!(
+            outcomes.iter().all(|(status, ms)| *status == 204 && *ms < 2 * SLOW_REPLY_MS),
+            "{outcomes:?}"
+        );
     }
 }

@@ -176,7 +176,9 @@ impl Nodes for Node {
             let has_row = |batch: &Batch, time| batch.rows().any(|row| row.timestamp == time);
             for request in &requests {
                 match condition {
-                    Condition::FailsOnRow(time) if requests.iter().any(|it| has_row(&it.write.batch, time)) => {
+                    Condition::FailsOnRow(time)
+                        if requests.iter().any(|it| has_row(&it.write.batch, time)) =>
+                    {
                         ReplicaWriteResult::Rejected("the shard is closed".to_owned()).put(&mut response)
                     }
                     Condition::RefusesRow(time) if has_row(&request.write.batch, time) => {
@@ -421,16 +423,16 @@ fn simulate<T: 'static>(
 }
 
 fn request(level: Consistency) -> WriteRequest<'static> {
-        WriteRequest {
-            database: "db",
-            retention_policy: "",
-            destination_id: None,
-            precision: Precision::Nanosecond,
-            consistency: level,
-            now: 0,
-            unsigned: false,
-            validate_keys: false,
-        }
+    WriteRequest {
+        database: "db",
+        retention_policy: "",
+        destination_id: None,
+        precision: Precision::Nanosecond,
+        consistency: level,
+        now: 0,
+        unsigned: false,
+        validate_keys: false,
+    }
 }
 
 fn write_to(

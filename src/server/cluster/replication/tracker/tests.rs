@@ -70,7 +70,8 @@ impl Cluster {
             },
         ]);
         commands.for_each(|command| drop(apply(&mut meta, &command).expect("failed to apply a command")));
-        let node = Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new(), is_busy: false };
+        let node =
+            Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new(), is_busy: false };
         let mut cluster =
             Self { meta, tracker: Tracker::new(LOCAL), nodes: vec![node; count as usize], now_ns: 0 };
         cluster.steps(2);
