@@ -23,7 +23,11 @@ use crate::cluster::{NodeState, ResponseStream, RpcError, RpcMethod};
 use crate::write::durable::tests::{subscribe, text_of, with_queue};
 use crate::write::{WriteRequest, WriteSummary, Writer};
 
+#[path = "sharing_tests.rs"]
+mod sharing;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
+const SLOW_REPLY_MS: u64 = 200;
 
 /// The simulated condition of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +51,14 @@ enum Condition {
     WithoutMajority,
     /// Stores a write, but is meanwhile replaced as its shard's only owner by this node.
     ReplacedBy(u64),
+    /// Responds after `SLOW_REPLY_MS`.
+    Slow,
+    /// Rejects all batches of a request that has a row with this timestamp.
+    FailsOnRow(i64),
+    /// Refuses only the batch that has a row with this timestamp.
+    RefusesRow(i64),
+    /// The coordinator never finishes storing a hint.
+    HintsHang,
 }
 
 impl Condition {
@@ -64,6 +76,9 @@ struct Cluster {
     conditions: RefCell<BTreeMap<u64, Condition>>,
     /// The node and the rows' field types of each stored batch.
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
+    /// The node and the number of batches of each write request.
+    requests: RefCell<Vec<(u64, usize)>>,
+    last_version: Cell<u64>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
@@ -141,8 +156,9 @@ impl Nodes for Node {
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let cluster = Rc::clone(&self.0);
         Box::pin(async move {
-            cluster.runtime.sleep(Duration::from_millis(1)).await;
             let condition = cluster.condition(node.0);
+            let reply_ms = if condition == Condition::Slow { SLOW_REPLY_MS } else { 1 };
+            cluster.runtime.sleep(Duration::from_millis(reply_ms)).await;
             if condition == Condition::Hung {
                 cluster.runtime.sleep(timeout).await;
                 return Err(RpcError::Unknown(format!("node {node} did not respond in time")));
@@ -157,6 +173,7 @@ impl Nodes for Node {
                 return Ok(response);
             }
             let requests = decode_batches(&body).expect("failed to decode the batches");
+            cluster.requests.borrow_mut().push((node.0, requests.len()));
             if requests.iter().any(|request| condition.is_too_large(&request.write.batch)) {
                 return Err(RpcError::TooLarge);
             }
@@ -167,8 +184,17 @@ impl Nodes for Node {
                 (group.shards[0].epoch, meta.index) = (2, 2);
                 cluster.meta.replace(Arc::new(meta));
             }
-            for request in requests {
+            let has_row = |batch: &Batch, time| batch.rows().any(|row| row.timestamp == time);
+            for request in &requests {
                 match condition {
+                    Condition::FailsOnRow(time)
+                        if requests.iter().any(|it| has_row(&it.write.batch, time)) =>
+                    {
+                        ReplicaWriteResult::Rejected("the shard is closed".to_owned()).put(&mut response)
+                    }
+                    Condition::RefusesRow(time) if has_row(&request.write.batch, time) => {
+                        ReplicaWriteResult::Refused.put(&mut response)
+                    }
                     Condition::Full => {
                         ReplicaWriteResult::Rejected("write pool is full".to_owned()).put(&mut response)
                     }
@@ -209,6 +235,9 @@ impl Hints for Node {
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<(), Error>> {
         let (cluster, count) = (Rc::clone(&self.0), entries.len());
         Box::pin(async move {
+            if cluster.condition(1) == Condition::HintsHang {
+                std::future::pending::<()>().await;
+            }
             cluster.hinted.borrow_mut().extend(std::iter::repeat_n(node.0, count));
             Ok(())
         })
@@ -237,7 +266,8 @@ impl Backend for Node {
     }
 
     fn next_write_version(&self) -> Version {
-        Version::new(1, 1)
+        self.0.last_version.set(self.0.last_version.get() + 1);
+        Version::new(self.0.last_version.get(), 1)
     }
 
     async fn write(
@@ -393,12 +423,11 @@ struct WriteReport {
     elapsed: Duration,
 }
 
-/// Runs `test` with the writer of node 1 and a request at `level`.
-fn with_writer<T: 'static>(
+/// Runs `test` with the coordinator's writer.
+fn simulate<T: 'static>(
     meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
-    level: Consistency,
-    test: impl AsyncFnOnce(Writer<WriteCoordinator<Node>>, WriteRequest<'static>, Rc<Cluster>) -> T + 'static,
+    test: impl AsyncFnOnce(Rc<Cluster>, Writer<WriteCoordinator<Node>>) -> T + 'static,
 ) -> T {
     let simulation = Simulation::new(7);
     let runtime = simulation.runtime();
@@ -406,6 +435,8 @@ fn with_writer<T: 'static>(
         runtime: runtime.clone(),
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
+        requests: RefCell::default(),
+        last_version: Cell::default(),
         hinted: RefCell::default(),
         registered_types: RefCell::default(),
         type_requests: Cell::default(),
@@ -425,21 +456,24 @@ fn with_writer<T: 'static>(
             streams: Streams::new(1),
             write_timeout: TIMEOUT,
             send_credits: SendCredits::new(192 << 20),
+            outbox: Outbox::default(),
             retry_filter: RetryFilter::new(1_000),
         });
-        let writer = Writer::new(coordinator);
-        let request = WriteRequest {
-            database: "db",
-            retention_policy: "",
-            destination_id: None,
-            precision: Precision::Nanosecond,
-            consistency: level,
-            now: 0,
-            unsigned: false,
-            validate_keys: false,
-        };
-        test(writer, request, cluster).await
+        test(cluster, Writer::new(coordinator)).await
     })
+}
+
+fn request(level: Consistency) -> WriteRequest<'static> {
+    WriteRequest {
+        database: "db",
+        retention_policy: "",
+        destination_id: None,
+        precision: Precision::Nanosecond,
+        consistency: level,
+        now: 0,
+        unsigned: false,
+        validate_keys: false,
+    }
 }
 
 fn write_to(
@@ -448,8 +482,8 @@ fn write_to(
     level: Consistency,
     lines: &'static str,
 ) -> WriteReport {
-    with_writer(meta, conditions, level, async move |writer, request, cluster| {
-        let runtime = cluster.runtime.clone();
+    simulate(meta, conditions, async move |cluster, writer| {
+        let (runtime, request) = (cluster.runtime.clone(), request(level));
         let start_ns = runtime.monotonic_ns();
         let result = writer.write_lines(&request, lines.as_bytes()).await;
         let elapsed = Duration::from_nanos(runtime.monotonic_ns() - start_ns);
@@ -586,7 +620,8 @@ fn oversized_point_returns_413_only_if_level_cannot_be_met() {
 #[test]
 fn write_that_waits_for_a_field_type_is_queued_where_it_gets_its_version() {
     let meta = metadata_with_serving_owners(&[1, 3]);
-    let text = with_writer(meta, &[], Consistency::One, async |writer, request, cluster| {
+    let text = simulate(meta, &[], async |cluster, writer| {
+        let request = request(Consistency::One);
         writer.write_lines(&request, b"m v=1 1").await.expect("write failed");
         let outbox = subscribe(&mut cluster.meta.borrow_mut(), &cluster.outboxes);
         cluster.conditions.borrow_mut().insert(2, Condition::BrieflyUnreachable);
