@@ -58,7 +58,6 @@ impl Config {
         let intervals = [
             (retention.enabled, retention.check_interval, "retention.check-interval"),
             (precreation.enabled, precreation.check_interval, "shard-precreation.check-interval"),
-            (precreation.enabled, precreation.advance_period, "shard-precreation.advance-period"),
             (monitor.store_enabled, monitor.store_interval, "monitor.store-interval"),
             (queries.enabled, queries.run_interval, "continuous_queries.run-interval"),
             (self.subscriber.enabled, self.subscriber.http_timeout, "subscriber.http-timeout"),
@@ -66,6 +65,10 @@ impl Config {
         for (is_enabled, interval, key) in intervals {
             errors.require(!is_enabled || !interval.is_zero(), &format!("{key} must be positive"));
         }
+        errors.require(
+            !(1..1 << 20).contains(&self.subscriber.durable_queue_size.0),
+            "subscriber.durable-queue-size must be 0 or at least 1 MiB",
+        );
         let has_database = !monitor.store_enabled || !monitor.store_database.is_empty();
         errors.require(has_database, "monitor.store-database must not be empty");
     }

@@ -95,6 +95,20 @@ pub fn redact_url(url: &str) -> String {
     redact_ranges(url, url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect())
 }
 
+/// Like [`redact_url`], for a subscription's destination. Another server may take a secret in any parameter,
+/// and the port is optional, so everything that is not known to be harmless is redacted.
+pub fn redact_destination(url: &str) -> String {
+    redact_ranges(
+        url,
+        destination_url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect(),
+    )
+}
+
+/// Returns whether a parameter of a subscription's destination is known to hold no secret.
+pub fn is_public_destination_parameter(name: &str) -> bool {
+    matches!(name, "db" | "rp" | "bucket" | "org" | "u" | "consistency")
+}
+
 /// Returns whether a URL parameter holds a secret. The server reads only `p`, but clients guess other names.
 pub fn is_secret_parameter(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -161,10 +175,38 @@ fn redact_ranges(text: &str, mut secrets: Vec<Range<usize>>) -> String {
     out + &text[copied_end..]
 }
 
+/// Returns the offset after the scheme of the URL at `text[url]`, if it has one.
+fn authority_start(text: &str, url: &Range<usize>) -> usize {
+    let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
+    url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len())
+}
+
+/// Finds the secrets of the destination at `text[url]`.
+fn destination_url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
+    let start = authority_start(text, &url);
+    let rest = &text[start..url.end];
+    let mut secrets = Vec::new();
+    if let Some(end) = rest.rfind('@') {
+        let user = rest[..end].split_once(':').filter(|(user, _)| !user.contains(['/', '?', '#']));
+        secrets.push(start + user.map_or(0, |(user, _)| user.len() + 1)..start + end);
+    }
+    if let Some((before, query)) = rest.split_once('?') {
+        let mut at = start + before.len() + 1;
+        for parameter in query.split('&') {
+            match parameter.split_once('=') {
+                Some((name, _)) if is_public_destination_parameter(name) => {}
+                Some((name, _)) => secrets.push(at + name.len() + 1..at + parameter.len()),
+                None => secrets.push(at..at + parameter.len()),
+            }
+            at += parameter.len() + 1;
+        }
+    }
+    secrets
+}
+
 /// Finds the secrets of the URL at `text[url]`.
 fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
-    let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
-    let start = url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len());
+    let start = authority_start(text, &url);
     let rest = &text[start..url.end];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
@@ -209,13 +251,20 @@ fn all_url_secrets(text: &str) -> Vec<Range<usize>> {
 
 /// Finds the secrets in subscription destinations, whose URLs may have no scheme.
 fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
-    let (mut secrets, mut in_destinations) = (Vec::new(), false);
+    let (mut secrets, mut in_destinations, mut is_malformed) = (Vec::new(), false, false);
     for Span { range, kind } in spans {
         match kind {
             SpanKind::Keyword => in_destinations |= &lower[range.clone()] == "destinations",
             SpanKind::Semicolon => in_destinations = false,
             SpanKind::String | SpanKind::QuotedName if in_destinations => {
-                secrets.extend(url_secrets(lower, range.start + 1..range.end - 1));
+                secrets.extend(destination_url_secrets(lower, range.start + 1..range.end - 1));
+            }
+            // The end of a URL that lacks a quote is unknown.
+            SpanKind::Bad | SpanKind::Operator
+                if in_destinations && !is_malformed && &lower[range.clone()] != "," =>
+            {
+                is_malformed = true;
+                secrets.extend(destination_url_secrets(lower, range.start..lower.len()));
             }
             _ => {}
         }
@@ -277,7 +326,7 @@ fn is_recognized(first: &str, second: &str) -> bool {
         "create" => {
             ["continuous", "database", "retention", "subscription", "token", "user"].contains(&second)
         }
-        "alter" => second == "retention",
+        "alter" => ["retention", "subscription"].contains(&second),
         "grant" => false,
         _ => STATEMENT_KEYWORDS.contains(&first) || first == "insert" || first.starts_with('\\'),
     }
@@ -408,6 +457,10 @@ mod tests {
             (&format!("{create} \"http://me:"), "x", "@h:2\""),
             (&format!("{create} 'http://h:2?u=me&p="), "x", "'"),
             (&format!("{create} 'http://me:"), "12/x", "@h'"),
+            (&format!("{create} 'https://"), "ab/cd==", "@h' DURABLE"),
+            (&format!("{create} 'https://"), "ab/cd==", "@h"),
+            (&format!("{create} https://"), "ab/cd==", "@h"),
+            ("ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://h?db=d&sig=", "x", "'"),
             ("CREATE USER a WITH ", "\"x\"", ""),
             ("SET PASSWD FOR \"a\" = ", "\"x\"", ""),
             ("connect https://me:", "x", "@h:8086 now"),
@@ -474,6 +527,20 @@ mod tests {
     }
 
     #[test]
+    fn destination_shows_only_what_is_known_to_be_harmless() {
+        for (url, expected) in [
+            ("https://h/api/v2/write?org=o&bucket=b", "https://h/api/v2/write?org=o&bucket=b"),
+            ("https://me:x@h?db=d&rp=r", "https://me:*@h?db=d&rp=r"),
+            ("https://ab/cd==@h:1", "https://*@h:1"),
+            ("https://ab/c:d@h", "https://*@h"),
+            ("https://h?api_key=x&db=d&auth=y=&z", "https://h?api_key=*&db=d&auth=*&*"),
+            ("https://h?key=x@y", "https://*"),
+        ] {
+            assert_eq!(redact_destination(url), expected.replace('*', REDACTED));
+        }
+    }
+
+    #[test]
     fn tokens_are_redacted_anywhere() {
         let secret = format!("{TOKEN_PREFIX}{}", "0a".repeat(TOKEN_DIGITS / 2));
         assert!(is_token_secret(&secret) && !is_token_secret(&secret[..30]) && !is_token_secret(""));
@@ -497,6 +564,7 @@ mod tests {
         ) {
             redact_passwords(&text);
             redact_url(&text);
+            redact_destination(&text);
             if let Err(error) = crate::parse_statement(&text) {
                 redact_query(&text, error.valid_bytes());
             }

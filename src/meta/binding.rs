@@ -52,6 +52,10 @@ fn exists(meta: &ClusterMeta, id: u64) -> bool {
 }
 
 impl BoundCommand {
+    pub(crate) fn unbound(&self) -> &Command {
+        &self.0
+    }
+
     pub(crate) fn feature_level(&self) -> u32 {
         self.0.feature_level()
     }
@@ -119,6 +123,8 @@ impl Command {
             | Self::AlterRetentionPolicy { database, name, .. }
             | Self::AlterPolicyWithLimits { database, name, .. }
             | Self::CreateSubscription { database, retention_policy: name, .. }
+            | Self::CreateDurableSubscription { database, retention_policy: name, .. }
+            | Self::AlterSubscription { database, retention_policy: name, .. }
             | Self::DropSubscription { database, retention_policy: name, .. } => (database, Some(name)),
             _ => return None,
         };

@@ -10,6 +10,7 @@ use tidemark_engine::data::{
 use tidemark_model::TimeRange;
 
 use crate::catch_up::CatchUp;
+use crate::durable_subscription::DurableSubscription;
 use crate::feature::Feature;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
@@ -109,7 +110,7 @@ pub struct FormerName {
     pub(crate) lost_at: u64,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseInfo {
     pub id: DatabaseId,
     pub name: String,
@@ -120,7 +121,7 @@ pub struct DatabaseInfo {
     pub series_limit: SeriesLimit,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetentionPolicyInfo {
     pub id: RetentionPolicyId,
     pub name: String,
@@ -132,6 +133,7 @@ pub struct RetentionPolicyInfo {
     /// Deleted groups remain until they are pruned.
     pub shard_groups: ShardGroups,
     pub subscriptions: Vec<SubscriptionInfo>,
+    pub durable_subscriptions: Vec<DurableSubscription>,
     pub write_limits: WriteLimits,
 }
 

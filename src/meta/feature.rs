@@ -56,12 +56,18 @@ pub enum Feature {
     LongRegexLists,
     /// Continuous queries with `time_weighted_sum`, or with the tolerance or condition of a counter.
     MeterFunctions,
+    /// `CREATE SUBSCRIPTION … DURABLE`, and the RPCs that report its backlogs.
+    DurableSubscriptions,
     /// TSM files of format 3.
     ExtendedFiles,
     /// The RPC that carries many scans or schema queries.
     ReadBatches,
     /// The RPC with which a replica that lacks memory has a coordinator disconnect its stalled clients.
     ShortageReports,
+    /// A delete that frees field types is also pending on the nodes that store no data.
+    WitnessTypeResets,
+    /// Reports of wrong clocks have their own limit, and the shards beyond it are no loss.
+    WrongClockQuota,
     /// `CREATE TOKEN`.
     Tokens,
     /// `GRANT APPEND`.
@@ -101,9 +107,12 @@ impl Feature {
             | Self::ListingPages
             | Self::LongRegexLists
             | Self::MeterFunctions
+            | Self::DurableSubscriptions
             | Self::ExtendedFiles
             | Self::ReadBatches
             | Self::ShortageReports
+            | Self::WitnessTypeResets
+            | Self::WrongClockQuota
             | Self::Tokens
             | Self::AppendGrants
             | Self::SeriesLimits

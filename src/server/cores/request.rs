@@ -7,7 +7,7 @@ use tidemark_engine::data::replica_state::WatermarkAdvance;
 use tidemark_engine::data::{FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
-use tidemark_engine::stats::{ShardLoad, ShardsStats};
+use tidemark_engine::stats::{ShardActivity, ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
@@ -21,6 +21,7 @@ use super::copies::CopyProgress;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::health::{ClusterHealth, CoreHealth};
+use super::outbox::DestinationStatus;
 use super::progress::ClusterProgress;
 use super::report::{CoreReport, ReportRequest};
 
@@ -49,6 +50,8 @@ pub enum CoreRequest {
     },
     /// Like `KnownFields`, for all fields of the group.
     JournaledTypes(ShardGroupId),
+    /// Gives fields other types. Sent to the shard group's type authority core.
+    ReplaceTypes(ShardGroupId, Vec<FieldDefinition>),
     /// Empties the cache of a group's field types. Sent to every core.
     EvictTypes(ShardGroupId),
     /// Records the timestamp of an applied delete that freed field types. Core 0 only.
@@ -86,6 +89,8 @@ pub enum CoreRequest {
     ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Waits briefly until the reachable nodes have applied this metadata index. Core 0 only.
+    WaitApplied(u64),
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
     WaitForLeases(Vec<NodeId>, u64),
     /// Installs newer metadata. It is immutable, so cores can share it.
@@ -129,6 +134,8 @@ pub enum CoreRequest {
     StatementStats,
     /// Returns what each user has written and queried through the core.
     UserUsage,
+    /// Returns the status of the durable queues that the core serves.
+    SubscriptionBacklogs,
     /// Returns the node's metric samples since `since_ms`, up to one hour. Core 0 only.
     History {
         since_ms: i64,
@@ -147,6 +154,7 @@ pub enum CoreRequest {
     /// Returns the estimated bytes of each shard of the core.
     ShardSizes,
     ShardLoad(ShardRef),
+    ShardActivity(Vec<ShardId>),
     /// Imports or exports shard files.
     File(FileRequest),
 }
@@ -345,12 +353,14 @@ pub enum CoreReply {
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),
     UserUsage(Vec<(String, UserUsage)>),
+    SubscriptionBacklogs(Vec<DestinationStatus>),
     History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
     UnremovedShards(Vec<ShardId>),
     ShardSizes(Vec<(ShardId, u64)>),
     ShardLoad(Result<ShardLoad, Error>),
+    ShardActivity(Vec<(ShardId, ShardActivity)>),
     File(Result<Vec<u8>, Error>),
 }
 
@@ -369,6 +379,7 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::JournaledTypes(_)
+            | Self::ReplaceTypes(..)
             | Self::EvictTypes(_)
             | Self::SaveTypeReset(_)
             | Self::ForgetMeasurement { .. }
@@ -378,7 +389,9 @@ impl CoreRequest {
             | Self::Leader
             | Self::ClusterActivity
             | Self::ShardLoad(_)
+            | Self::ShardActivity(_)
             | Self::CatchUp
+            | Self::WaitApplied(_)
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)
@@ -398,6 +411,7 @@ impl CoreRequest {
             | Self::TaggedStats
             | Self::StatementStats
             | Self::UserUsage
+            | Self::SubscriptionBacklogs
             | Self::WatchRejects(_)
             | Self::History { .. } => Priority::Control,
             Self::StoreRejects(_) => Priority::Background,

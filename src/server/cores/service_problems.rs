@@ -8,9 +8,11 @@ use std::rc::{Rc, Weak};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceProblem {
+    NarrowShardGroup,
     SubscriptionDropping,
     ContinuousQueryFailing,
     SeriesLimit,
+    SubscriptionStalled,
 }
 
 /// Keeps a problem listed until it is dropped.

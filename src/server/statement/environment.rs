@@ -10,6 +10,7 @@ use tidemark_query::result::Series;
 use tidemark_query::show::meta::ClusterStatus;
 
 use super::cluster_queries::{Rejects, RunningQueries};
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 
 /// The server operations that statements depend on.
@@ -23,8 +24,8 @@ pub(crate) trait Environment {
     /// Returns a version that is newer than every write that this node knows of.
     fn next_version(&self) -> Version;
 
-    /// Commits a metadata command. When this returns, [`Environment::meta`] reflects it on every core of the
-    /// node.
+    /// Commits a metadata command, unless it would change nothing. When this returns, [`Environment::meta`]
+    /// reflects it on every core of the node.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError>;
 
     /// Runs [`crate::auth::password::hash`] on a thread that may block.
@@ -39,6 +40,9 @@ pub(crate) trait Environment {
     /// Runs a delete on all nodes that hold data of the database. The delete continues if the future is
     /// dropped.
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()>;
+
+    /// Waits briefly for all nodes to apply this core's metadata. Returns those that did not confirm it.
+    async fn wait_for_members(&self) -> Vec<NodeId>;
 
     /// Returns whether a node is unreachable.
     fn is_down(&self, node: NodeId) -> bool;
@@ -57,6 +61,9 @@ pub(crate) trait Environment {
 
     /// Returns the usage of users on all nodes, and a warning for the nodes that it omits.
     async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)>;
+
+    /// Returns the queues of durable subscriptions on all nodes. Asks no node if there are none.
+    async fn subscription_backlogs(&self) -> Vec<NodeBacklogs>;
 
     /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
     async fn rejects(&self, database: &str) -> Result<Rejects>;

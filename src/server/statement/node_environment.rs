@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tidemark_config::Config;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::admin::Problem;
+use tidemark_meta::apply::unchanged::outcome_if_unchanged;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
@@ -14,10 +15,11 @@ use tidemark_query::show::meta::ClusterStatus;
 use super::Environment;
 use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
+use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use crate::auth::password;
 use crate::cluster::health::problems;
-use crate::cores::Cores;
+use crate::cores::{CoreRequest, Cores};
 use crate::read::remote::Peers;
 use crate::stats;
 
@@ -63,7 +65,18 @@ impl Environment for NodeEnvironment {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        self.cores.propose(command).await
+        // The statement has caught up with the leader.
+        let meta = self.meta();
+        let Some(outcome) = outcome_if_unchanged(&meta, &command) else {
+            drop(meta);
+            return self.cores.propose(command).await;
+        };
+        // This may be the retry of a statement that has committed, but that other nodes have yet to apply.
+        if outcome.is_ok() && self.cores.cluster_progress().reachable_applied_index < meta.index {
+            let waited = self.cores.execute(0, CoreRequest::WaitApplied(meta.index)).await;
+            waited.map_err(|error| MetaError::Unavailable(error.to_string()))?;
+        }
+        outcome
     }
 
     async fn hash_password(&self, plaintext: String) -> Result<String> {
@@ -89,6 +102,10 @@ impl Environment for NodeEnvironment {
 
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()> {
         self.deletes.run(target, name).await
+    }
+
+    async fn wait_for_members(&self) -> Vec<NodeId> {
+        Box::pin(self.queries.wait_for_members(&self.meta())).await
     }
 
     fn is_down(&self, node: NodeId) -> bool {
@@ -133,6 +150,10 @@ impl Environment for NodeEnvironment {
 
     async fn user_usage(&self) -> Result<(UsageReport, Vec<String>)> {
         self.queries.user_usage(&self.meta(), self.started_wall_ns).await
+    }
+
+    async fn subscription_backlogs(&self) -> Vec<NodeBacklogs> {
+        Box::pin(self.queries.subscription_backlogs(&self.meta())).await
     }
 
     async fn rejects(&self, database: &str) -> Result<Rejects> {

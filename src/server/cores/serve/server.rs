@@ -162,6 +162,12 @@ impl<D: Disk> Server<D> {
             CoreRequest::RegisterFields { group, .. } if self.cores.view().current().has_deleted(group) => {
                 CoreReply::Fields(Err(Error::Closed))
             }
+            CoreRequest::ReplaceTypes(group, _) if self.cores.view().current().has_deleted(group) => {
+                CoreReply::Done(Err(Error::Closed))
+            }
+            CoreRequest::ReplaceTypes(group, types) => {
+                CoreReply::Done(self.store.replace_field_types(group, &types).await)
+            }
             CoreRequest::RegisterFields { group, requested, bytes_max } => {
                 CoreReply::Fields(self.store.register_fields_within(group, requested, bytes_max).await)
             }
@@ -205,6 +211,10 @@ impl<D: Disk> Server<D> {
                 CoreReply::ClusterActivity(raft.unwrap_or_default(), copies)
             }
             CoreRequest::CatchUp => CoreReply::Done(self.catch_up().await.ok_or(Error::Cancelled)),
+            CoreRequest::WaitApplied(index) => {
+                self.wait_applied(index).await;
+                CoreReply::Done(Ok(()))
+            }
             CoreRequest::WaitForLeases(holders, index) => {
                 // This core receives each metadata change last.
                 self.cores.view().wait_for_index(index).await;
@@ -255,6 +265,9 @@ impl<D: Disk> Server<D> {
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
             CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
             CoreRequest::UserUsage => CoreReply::UserUsage(self.services.user_usage()),
+            CoreRequest::SubscriptionBacklogs => {
+                CoreReply::SubscriptionBacklogs(self.services.subscription_backlogs())
+            }
             CoreRequest::WatchRejects(database) => {
                 self.services.watch_rejects(&database);
                 CoreReply::Done(Ok(()))
@@ -269,6 +282,9 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::File(request) => CoreReply::File(self.serve_file_request(request).await),
             CoreRequest::ShardLoad(shard) => CoreReply::ShardLoad(self.store.shard_load(shard).await),
+            CoreRequest::ShardActivity(shards) => {
+                CoreReply::ShardActivity(self.store.shard_activity(shards).await)
+            }
             CoreRequest::ShardSizes => CoreReply::ShardSizes(self.store.shard_sizes().await),
             CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
         }
@@ -331,11 +347,19 @@ impl<D: Disk> Server<D> {
         if let Some(error @ Error::ReadOnly { .. }) = meta_store.fatal_error() {
             self.store.set_read_only(&error);
         }
-        self.cores.view().wait_for_index(index).await;
-        if outcome.is_ok() && !meta_store.is_single_node() {
-            meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
+        match outcome {
+            Ok(_) => self.wait_applied(index).await,
+            Err(_) => _ = self.cores.view().wait_for_index(index).await,
         }
         outcome
+    }
+
+    /// Waits until all local cores and all up-to-date nodes have applied `index`.
+    async fn wait_applied(&self, index: u64) {
+        self.cores.view().wait_for_index(index).await;
+        if let Some(meta_store) = self.meta_store.as_ref().filter(|meta| !meta.is_single_node()) {
+            meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
+        }
     }
 
     /// Waits for the leases of `holders`, and of any node that has joined since that list was made.
