@@ -15,10 +15,6 @@ impl Cache {
         self.records.front()
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Returns whether the record `sequence` may be pushed.
     pub(super) fn is_next(&self, sequence: u64) -> bool {
         self.records.back().is_none_or(|last| last.start.sequence + 1 == sequence)

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use tidemark_engine::io::Disk;
+use tidemark_engine::disk::Disk;
 use tidemark_meta::SubscriptionId;
 
 use super::super::Settings;
