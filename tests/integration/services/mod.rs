@@ -2,6 +2,7 @@
 
 mod alerts;
 mod continuous_query;
+mod durable_queue;
 mod failing_queries;
 mod redelivery;
 mod series_limit;
