@@ -10,7 +10,7 @@ use tidemark_engine::data::{
 use tidemark_model::TimeRange;
 
 use crate::catch_up::CatchUp;
-use crate::durable_subscription::DurableSubscription;
+use crate::durable_subscription::{DurableSubscription, SubscriptionId};
 use crate::feature::Feature;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
@@ -439,6 +439,32 @@ impl ClusterMeta {
         self.databases.iter().flat_map(|database| &database.retention_policies)
     }
 
+    /// Returns the durable subscriptions of all retention policies.
+    pub fn durable_subscriptions(
+        &self,
+    ) -> impl Iterator<Item = (&DatabaseInfo, &RetentionPolicyInfo, &DurableSubscription)> {
+        self.databases.iter().flat_map(|database| {
+            database.retention_policies.iter().flat_map(move |policy| {
+                policy.durable_subscriptions.iter().map(move |it| (&**database, &**policy, it))
+            })
+        })
+    }
+
+    pub fn durable_subscription(
+        &self,
+        id: SubscriptionId,
+    ) -> Option<(&DatabaseInfo, &RetentionPolicyInfo, &DurableSubscription)> {
+        self.durable_subscriptions().find(|(_, _, subscription)| subscription.id == id)
+    }
+
+    /// Names a durable subscription in a message, as in "up of plant.autogen".
+    pub fn subscription_name(&self, id: SubscriptionId) -> String {
+        self.durable_subscription(id).map_or_else(
+            || id.to_string(),
+            |(database, policy, it)| format!("{} of {}.{}", it.name, database.name, policy.name),
+        )
+    }
+
     /// Returns every live shard with its group. A shard is live if its group has not been deleted.
     pub fn live_shards(&self) -> impl Iterator<Item = (&ShardGroupInfo, &ShardInfo)> {
         let groups = self.policies().flat_map(|policy| policy.live_groups());
@@ -567,6 +593,12 @@ impl DatabaseInfo {
 }
 
 impl RetentionPolicyInfo {
+    /// Returns whether a subscription of either kind has this name.
+    pub fn has_subscription(&self, name: &str) -> bool {
+        self.subscriptions.iter().any(|it| it.name == name)
+            || self.durable_subscriptions.iter().any(|it| it.name == name)
+    }
+
     #[inline]
     pub fn live_groups(&self) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
         self.shard_groups.iter().filter(|group| group.is_live())

@@ -7,8 +7,6 @@ use std::fmt;
 
 use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 
-use crate::data::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
-
 /// The log index of the command that created the subscription. Metadata with at least this index that lacks
 /// the id therefore shows that the subscription was dropped, unless a recovery has skipped the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,42 +24,6 @@ pub struct DurableSubscription {
 impl DurableSubscription {
     /// Each destination costs every write a sync.
     pub const DESTINATIONS_MAX: usize = 16;
-}
-
-impl ClusterMeta {
-    /// Returns the durable subscriptions of all retention policies.
-    pub fn durable_subscriptions(
-        &self,
-    ) -> impl Iterator<Item = (&DatabaseInfo, &RetentionPolicyInfo, &DurableSubscription)> {
-        self.databases.iter().flat_map(|database| {
-            database.retention_policies.iter().flat_map(move |policy| {
-                policy.durable_subscriptions.iter().map(move |it| (&**database, &**policy, it))
-            })
-        })
-    }
-
-    pub fn durable_subscription(
-        &self,
-        id: SubscriptionId,
-    ) -> Option<(&DatabaseInfo, &RetentionPolicyInfo, &DurableSubscription)> {
-        self.durable_subscriptions().find(|(_, _, subscription)| subscription.id == id)
-    }
-
-    /// Names a durable subscription in a message, as in "up of plant.autogen".
-    pub fn subscription_name(&self, id: SubscriptionId) -> String {
-        self.durable_subscription(id).map_or_else(
-            || id.to_string(),
-            |(database, policy, it)| format!("{} of {}.{}", it.name, database.name, policy.name),
-        )
-    }
-}
-
-impl RetentionPolicyInfo {
-    /// Returns whether a subscription of either kind has this name.
-    pub fn has_subscription(&self, name: &str) -> bool {
-        self.subscriptions.iter().any(|it| it.name == name)
-            || self.durable_subscriptions.iter().any(|it| it.name == name)
-    }
 }
 
 impl fmt::Display for SubscriptionId {

@@ -17,9 +17,9 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::meta::{QuerySender, RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
-use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use crate::cluster::RpcMethod;
+use crate::cores::outbox::DestinationStatus;
 use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
 use crate::read::remote::Peers;
 use crate::write::late_points;
@@ -153,6 +153,9 @@ pub(crate) struct Rejects {
     pub rejects: Vec<Reject>,
     pub unreachable: Vec<String>,
 }
+
+/// The queues of one node, or `None` if it did not report them.
+pub(crate) type NodeBacklogs = (NodeId, Option<Vec<DestinationStatus>>);
 
 /// Lists and kills queries, and lists rejected lines, on all nodes.
 pub(crate) struct ClusterQueries {

@@ -9,8 +9,7 @@ use tidemark_query::error::Result;
 use tidemark_query::result::Series;
 use tidemark_query::show::meta::ClusterStatus;
 
-use super::cluster_queries::{Rejects, RunningQueries};
-use super::subscription::NodeBacklogs;
+use super::cluster_queries::{NodeBacklogs, Rejects, RunningQueries};
 use super::user_usage::UsageReport;
 
 /// The server operations that statements depend on.

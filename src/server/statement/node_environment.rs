@@ -12,9 +12,8 @@ use tidemark_query::result::{Cell, Series};
 use tidemark_query::show::meta::ClusterStatus;
 
 use super::Environment;
-use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
+use super::cluster_queries::{ClusterQueries, NodeBacklogs, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
-use super::subscription::NodeBacklogs;
 use super::user_usage::UsageReport;
 use crate::auth::password;
 use crate::cluster::health::problems;

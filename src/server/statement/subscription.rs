@@ -9,6 +9,7 @@ use tidemark_meta::{ClusterMeta, Command, DurableSubscription, Feature, Subscrip
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, ResultSink, Series};
 
+use super::cluster_queries::NodeBacklogs;
 use super::{Environment, ddl};
 use crate::cores::outbox::{DeliveryState, DestinationStatus};
 
@@ -112,9 +113,6 @@ pub(super) fn check_removal(environment: &impl Environment, node: NodeId) -> Res
     }
     Ok(())
 }
-
-/// The queues of one node, or `None` if it did not report them.
-pub(crate) type NodeBacklogs = (NodeId, Option<Vec<DestinationStatus>>);
 
 const BACKLOG_COLUMNS: [&str; 14] = [
     "database",

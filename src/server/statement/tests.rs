@@ -13,8 +13,7 @@ use tidemark_query::result::{CollectingSink, Series};
 use tidemark_query::show::fixture::{FakeSource, format_result};
 use tidemark_query::show::meta::{ClusterStatus, QuerySender, RunningNode, RunningQuery};
 
-use super::cluster_queries::{Rejects, RunningQueries};
-use super::subscription::NodeBacklogs;
+use super::cluster_queries::{NodeBacklogs, Rejects, RunningQueries};
 use super::user_usage::UsageReport;
 use super::*;
 
