@@ -7,7 +7,7 @@ use tidemark_engine::data::replica_state::WatermarkAdvance;
 use tidemark_engine::data::{FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, Version};
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
-use tidemark_engine::stats::{ShardLoad, ShardsStats};
+use tidemark_engine::stats::{ShardActivity, ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
@@ -50,6 +50,8 @@ pub enum CoreRequest {
     },
     /// Like `KnownFields`, for all fields of the group.
     JournaledTypes(ShardGroupId),
+    /// Gives fields other types. Sent to the shard group's type authority core.
+    ReplaceTypes(ShardGroupId, Vec<FieldDefinition>),
     /// Empties the cache of a group's field types. Sent to every core.
     EvictTypes(ShardGroupId),
     /// Records the timestamp of an applied delete that freed field types. Core 0 only.
@@ -87,6 +89,8 @@ pub enum CoreRequest {
     ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Waits briefly until the reachable nodes have applied this metadata index. Core 0 only.
+    WaitApplied(u64),
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
     WaitForLeases(Vec<NodeId>, u64),
     /// Installs newer metadata. It is immutable, so cores can share it.
@@ -150,6 +154,7 @@ pub enum CoreRequest {
     /// Returns the estimated bytes of each shard of the core.
     ShardSizes,
     ShardLoad(ShardRef),
+    ShardActivity(Vec<ShardId>),
     /// Imports or exports shard files.
     File(FileRequest),
 }
@@ -355,6 +360,7 @@ pub enum CoreReply {
     UnremovedShards(Vec<ShardId>),
     ShardSizes(Vec<(ShardId, u64)>),
     ShardLoad(Result<ShardLoad, Error>),
+    ShardActivity(Vec<(ShardId, ShardActivity)>),
     File(Result<Vec<u8>, Error>),
 }
 
@@ -373,6 +379,7 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::JournaledTypes(_)
+            | Self::ReplaceTypes(..)
             | Self::EvictTypes(_)
             | Self::SaveTypeReset(_)
             | Self::ForgetMeasurement { .. }
@@ -382,7 +389,9 @@ impl CoreRequest {
             | Self::Leader
             | Self::ClusterActivity
             | Self::ShardLoad(_)
+            | Self::ShardActivity(_)
             | Self::CatchUp
+            | Self::WaitApplied(_)
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)

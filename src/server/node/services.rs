@@ -32,7 +32,7 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention, series_limit};
 use crate::statement::executor::Executor;
-use crate::write::replicas::{PeerContext, RetryFilter, SendCredits, Streams};
+use crate::write::replicas::{Outbox, PeerContext, RetryFilter, SendCredits, Streams};
 use crate::write::{WriteBackend, Writer};
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
@@ -56,7 +56,8 @@ impl Services {
     pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget) -> Self {
         let pools = RequestPools::new(&cores, config.coordinator.write_timeout.std());
         let backend = WriteBackend::new(cores.clone(), config.engine.shards_per_node);
-        let writer = Rc::new(Writer::with_memory(backend, pools.writes.clone()));
+        let writer = Writer::with_memory(backend, pools.writes.clone());
+        let writer = Rc::new(writer.with_compression(config.nodes.compression));
         let rejects = writer.rejects.run(cores.clone(), writer.backend().clone(), writer.buffers.limits);
         cores.runtime().spawn(Priority::Background, rejects);
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
@@ -115,24 +116,31 @@ impl Services {
         }
     }
 
-    /// Starts forwarding this core's writes to subscriptions. Returns `None` if they are disabled.
-    pub(crate) fn start_subscriber(&self, tls: Option<Arc<rustls::ClientConfig>>) -> Option<Subscriber> {
+    /// Returns `None` if the subscriber is disabled.
+    pub(crate) fn subscriber_settings(
+        &self,
+        tls: Option<Arc<rustls::ClientConfig>>,
+    ) -> Option<subscriber::Settings> {
         let section = &self.config.subscriber;
         if !section.enabled {
             return None;
         }
         let per_core_share = |total: u64| (total as usize).div_ceil(self.cores.count()).max(1);
-        let settings = subscriber::Settings {
+        Some(subscriber::Settings {
             timeout: section.http_timeout.std(),
             concurrency: per_core_share(section.write_concurrency),
             queue_capacity: per_core_share(section.write_buffer_size),
             queued_bytes_max: self.cores.memory().subscriptions,
             connector: Rc::new(SocketConnector),
             tls,
-        };
+        })
+    }
+
+    /// Starts forwarding this core's writes to plain subscriptions.
+    pub(crate) fn start_subscriber(&self, settings: subscriber::Settings) -> Subscriber {
         let subscriber = Subscriber::new(self.cores.clone(), Rc::clone(&self.writer), settings);
         subscriber.sync_with_metadata(&self.cores.view().current());
-        Some(subscriber)
+        subscriber
     }
 
     /// Runs continuous queries while this node is the leader, so that each interval is computed once.
@@ -224,6 +232,7 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime: cores.runtime().clone(),
         write_timeout,
         send_credits: SendCredits::new(cores.memory().deliveries),
+        outbox: Outbox::default(),
         retry_filter: RetryFilter::new(cores.memory().retry_hashes),
         streams: Streams::new(cores.runtime().random()),
     });
@@ -234,6 +243,8 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime.spawn(Priority::Control, zone);
         let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone());
         runtime.spawn(Priority::Control, placement);
+        let narrow_groups = placement::narrow_groups::run(cores.clone(), config.engine.shards_per_node != 0);
+        runtime.spawn(Priority::Control, narrow_groups);
         runtime.spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         runtime.spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         runtime.spawn(Priority::Control, readiness::run(cores.clone(), Rc::clone(&nodes)));
@@ -244,8 +255,7 @@ pub async fn attach_to_cluster<D: Disk>(
             runs_continuous_queries: config.continuous_queries.enabled,
         };
         runtime.spawn(Priority::Control, decommissioner.run());
-        runtime
-            .spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta, config.nodes.move_rate.0));
+        runtime.spawn(Priority::Control, reconcile::run(cores.clone(), nodes, config.nodes.move_rate.0));
         executor.meta_changed();
     }
     Ok(hints)

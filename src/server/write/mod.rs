@@ -5,10 +5,10 @@
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
 //!    per shard. Missing shard groups are created. The [`series_gate`] first applies the series limit.
 //! 4. Compress the batches where that pays, send them to all shard owners concurrently, and wait until they
-//!    are durable.
+//!    are durable. If the policy has [`durable`] subscriptions, also wait until their queues have the lines.
 //! 5. If points were dropped, report the reason for the first dropped line.
 //! 6. Record writes to windows that a continuous query has already computed ([`late_points`]), and copy
-//!    points to subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
+//!    points to plain subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
 //!    because only it knows the client.
 //!
 //! Points from other protocols ([`Points`]) enter at step 3.
@@ -20,6 +20,7 @@
 mod backend;
 mod buffers;
 pub(crate) mod consistency;
+mod durable;
 pub(crate) mod error;
 mod field_types;
 pub(crate) mod forward_path;
@@ -44,12 +45,14 @@ pub(crate) mod tests;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use tidemark_engine::data::Batch;
 use tidemark_line_protocol::{Points, Step};
 use tidemark_memory::Pool;
 use tidemark_meta::{Feature, RetentionPolicyInfo};
 
 pub use crate::cluster::placement::width::NewGroup;
 use buffers::BufferPool;
+use durable::{Collector, DurableWrite};
 use forward_path::ForwardPath;
 use observers::Observers;
 use router::Router;
@@ -91,6 +94,8 @@ pub struct Writer<B> {
     pub taps: SubscriberQueues,
     /// Records rejected lines for SHOW REJECTS.
     pub rejects: RejectCollector,
+    /// Whether every batch that shrinks is compressed, as `nodes.compression` asks.
+    compresses_all: bool,
 }
 
 impl<B: Backend> Writer<B> {
@@ -109,7 +114,13 @@ impl<B: Backend> Writer<B> {
             late_tracker: LateTracker::default(),
             taps: SubscriberQueues::default(),
             rejects: RejectCollector::default(),
+            compresses_all: false,
         }
+    }
+
+    /// With `compresses_all`, compresses every batch that shrinks, not only those for which it saves time.
+    pub fn with_compression(self, compresses_all: bool) -> Self {
+        Self { compresses_all, ..self }
     }
 
     pub fn backend(&self) -> &B {
@@ -174,7 +185,7 @@ impl<B: Backend> Writer<B> {
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut work = self.begin(request, body).await?;
+        let mut work = self.begin(request, body, &path).await?;
         let sent = self.route_and_send(request, &mut work).await;
         *may_be_stored = work.may_be_stored(&sent);
         self.observers().notify(request, body, path, &work.router).await;
@@ -186,6 +197,7 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         body: Body<'b>,
+        path: &ForwardPath,
     ) -> Result<Workspace<'b>, WriteError> {
         let (mut policy, mut gate) = self.policy_and_gate(request)?;
         gate.take_if(|_| matches!(body, Body::Results(_)));
@@ -193,8 +205,9 @@ impl<B: Backend> Writer<B> {
             (policy, gate) = Box::pin(self.settle_gate(request, body, policy, outdated)).await?;
         }
         let mut work = Workspace::new(&self.buffers, request, body);
+        let collector = Collector::new(&policy, path);
         work.router.begin(policy, self.backend.now_at(request.now));
-        work.router.gate = gate;
+        (work.router.gate, work.router.collector) = (gate, collector);
         Ok(work)
     }
 
@@ -256,10 +269,12 @@ impl<B: Backend> Writer<B> {
         consistency: Consistency,
         work: &mut Workspace<'_>,
     ) -> Result<(), WriteError> {
-        let Outgoing { mut batches, lines, _memory } = work.take_batches(&self.buffers);
+        let Outgoing { mut batches, lines, collected, _memory } = work.take_batches(&self.buffers);
         self.compress(&mut batches, work).await;
         // A long body may outlast its first admission.
         self.admit(request.consistency).await?;
+        let durable =
+            collected.map(|collected| DurableWrite::admit(&self.backend, *collected)).transpose()?;
         let version = self.backend.next_write_version();
         batches.iter_mut().for_each(|routed| routed.write.batch.set_version(version));
         let unconfirmed = self
@@ -267,8 +282,12 @@ impl<B: Backend> Writer<B> {
             .may_be_misdirected(request)
             .then(|| request.destinations(&batches, version.timestamp, self.backend.metadata().index));
         work.record_sending(&batches, request.now);
-        let results = self.backend.write(batches, consistency).await;
+        let (results, queued) = match durable {
+            Some(durable) => Box::pin(durable.write(&self.backend, batches, consistency)).await,
+            None => (self.backend.write(batches, consistency).await, Ok(())),
+        };
         work.record_results(results, &lines, || self.backend.metadata().nodes.len() > 1)?;
+        queued?;
         match unconfirmed {
             Some(destinations) => Box::pin(self.backend.record_unconfirmed(destinations)).await,
             None => Ok(()),
@@ -276,9 +295,11 @@ impl<B: Backend> Writer<B> {
     }
 
     async fn compress(&self, batches: &mut [RoutedBatch], work: &mut Workspace<'_>) {
-        for routed in batches.iter_mut().filter(|routed| routed.write.batch.is_worth_compressing()) {
+        let compress = if self.compresses_all { Batch::compress_if_smaller } else { Batch::compress };
+        let is_wanted = |batch: &Batch| self.compresses_all || batch.is_worth_compressing();
+        for routed in batches.iter_mut().filter(|routed| is_wanted(&routed.write.batch)) {
             if self.backend.metadata().supports(Feature::CompressedBatches) {
-                work.compress(routed);
+                work.compress(routed, compress);
                 self.backend.yield_now().await;
             }
         }

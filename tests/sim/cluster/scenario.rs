@@ -9,7 +9,7 @@ use super::world::Shape;
 use crate::oracle::Random;
 
 /// Cluster sizes, repeated by weight. Large clusters are rare because they are slow to simulate.
-const CLUSTER_SIZES: [usize; 24] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7];
+const CLUSTER_SIZES: [usize; 24] = [1, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7];
 const SIZES_BEFORE_OPERATIONS: [usize; 16] = [1, 1, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5];
 const REPLICATION_FACTORS: [usize; 7] = [1, 2, 2, 2, 3, 3, 3];
 const FACTORS_BEFORE_OPERATIONS: [usize; 6] = [1, 1, 2, 2, 2, 3];
@@ -76,7 +76,8 @@ impl Scenario {
     pub fn with_faults(seed: u64) -> Self {
         let mut random = Random::new(!seed);
         let nodes = choose(&CLUSTER_SIZES, &mut random);
-        let meta_nodes = choose_meta_nodes(nodes, &mut random);
+        // One in seven clusters of three nodes has a witness.
+        let meta_nodes = choose_meta_nodes(nodes, &mut random).max(usize::from(nodes == 3 && seed % 7 == 3));
         let faults = Fault::ALL.into_iter().map(|(fault, _, _)| fault);
         Self {
             shape: Shape { nodes, meta_nodes, hint_max_age: (seed % 4 == 2).then_some(HINT_MAX_AGE) },

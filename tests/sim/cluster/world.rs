@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_meta::apply::owners::needs_owners;
-use tidemark_net::socket::sim::{Faults, Network};
+use tidemark_net::socket::sim::{Faults, Network, Timer, Wire};
+use tidemark_runtime::Runtime;
 use tidemark_runtime::sim::{SimMachine, Simulation};
 
 use super::{NODES, log};
@@ -82,12 +83,21 @@ pub struct World {
     blocked_links: RefCell<BTreeMap<(IpAddr, IpAddr), u32>>,
     /// The number of processes started so far.
     starts: Cell<u64>,
+    /// If set, the data nodes may vote too, so that a node without data is a witness.
+    pub has_witness: Cell<bool>,
     /// If set, every node has the first this many nodes in its join list.
     pub(super) common_join_list: Cell<Option<usize>>,
+    /// Whether nodes start with `[nodes] compression`.
+    pub(super) compresses: Cell<bool>,
 }
 
 fn host(subnet: u8, node_index: usize) -> IpAddr {
     IpAddr::from([10, 0, subnet, node_index as u8 + 1])
+}
+
+/// Returns the pairs of addresses that carry what one node sends to another.
+fn hosts_of_link((from, to): (usize, usize)) -> [(IpAddr, IpAddr); 4] {
+    [(1, 0), (2, 0), (0, 1), (0, 2)].map(|(a, b)| (host(a, from), host(b, to)))
 }
 
 pub(super) fn address(node_index: usize) -> SocketAddr {
@@ -103,6 +113,11 @@ impl World {
     /// Like [`new`](Self::new), but the first nodes store only metadata, and the others only data.
     pub fn with_meta_nodes(seed: u64, meta_nodes: usize) -> Self {
         Self::with_shape(seed, Shape { meta_nodes, ..Self::new(seed).shape })
+    }
+
+    /// Like [`new`](Self::new), but with any number of nodes.
+    pub fn with_node_count(seed: u64, nodes: usize) -> Self {
+        Self::with_shape(seed, Shape { nodes, ..Self::new(seed).shape })
     }
 
     pub(super) fn with_shape(seed: u64, shape: Shape) -> Self {
@@ -125,7 +140,9 @@ impl World {
             slots: RefCell::new((0..=shape.nodes).map(slot).collect()),
             blocked_links: RefCell::default(),
             starts: Cell::default(),
+            has_witness: Cell::default(),
             common_join_list: Cell::default(),
+            compresses: Cell::default(),
         }
     }
 
@@ -144,8 +161,11 @@ impl World {
                 hint_max_age: self.shape.hint_max_age,
                 zone: slot.zone.map(|zone| zone.to_string()).unwrap_or_default(),
                 shards_per_node: slot.shards_per_node,
+                compresses: self.compresses.get(),
                 source: host(slot.source_subnet, node_index),
-                is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
+                is_meta: self.shape.meta_nodes == 0
+                    || self.has_witness.get()
+                    || slot.roles_of < self.shape.meta_nodes,
                 is_data: slot.roles_of >= self.shape.meta_nodes,
                 on_exit: Rc::new(move |reason| {
                     let _ = exit_sender.send(reason);
@@ -297,9 +317,27 @@ impl World {
 
     /// Blocks the given directed links between nodes while `during` runs.
     pub async fn partition<T>(&self, links: &[(usize, usize)], during: impl Future<Output = T>) -> T {
-        let subnets = [(1, 0), (2, 0), (0, 1), (0, 2)];
-        let hosts = |(from, to): &(usize, usize)| subnets.map(|(a, b)| (host(a, *from), host(b, *to)));
-        self.block(links.iter().flat_map(hosts).collect(), during).await
+        self.block(links.iter().copied().flat_map(hosts_of_link).collect(), during).await
+    }
+
+    /// Puts a node behind one link to all others. Returns the wires to the node and from it.
+    pub fn narrow(&self, node_index: usize, bits_per_second: u64, round_trip: Duration) -> [Wire; 2] {
+        let timer = Timer::new(self.simulation.runtime(), Runtime::monotonic_ns, Runtime::sleep);
+        let wires = [(); 2].map(|()| Wire::new(timer.clone(), bits_per_second, round_trip / 2));
+        self.set_wires(node_index, Some(&wires));
+        wires
+    }
+
+    /// Undoes [`narrow`](Self::narrow). What is on the wires still takes its time.
+    pub(super) fn widen(&self, node_index: usize) {
+        self.set_wires(node_index, None);
+    }
+
+    fn set_wires(&self, node_index: usize, wires: Option<&[Wire; 2]>) {
+        for link in self.links_of(node_index) {
+            let wire = wires.map(|wires| &wires[usize::from(link.0 == node_index)]);
+            hosts_of_link(link).into_iter().for_each(|(from, to)| self.network.set_wire(from, to, wire));
+        }
     }
 
     /// Keeps the `callers` from connecting to `target` while `during` runs, as outdated DNS records do. The

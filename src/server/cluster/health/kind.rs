@@ -76,6 +76,9 @@ kinds! {
         "fix any other problem, and wait for the replicas to catch up; SHOW REPLICATION lists them";
     Corruption = "corruption", Critical, "a node has a corrupt data file",
         "check the disk; other replicas repair the shard, and without any, restore it from a backup";
+    WrongClock = "wrong_clock", Warning, "a node may have accepted writes with a wrong clock",
+        "correct the clocks, review SHOW LOSS, repeat the overwrites and deletes of that time, and then \
+         acknowledge it with DROP LOSS";
     DataLoss = "data_loss", Critical, "writes may have been lost",
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
     SubscriptionDropping = "subscription_dropping", Warning, "a subscription is dropping points",
@@ -87,6 +90,8 @@ kinds! {
     SeriesLimit = "series_limit", Warning, "a series limit needs attention",
         "if a node failed to count, fix the other problems; otherwise see SHOW SERIES LIMITS, fix the \
          sender, and drop the series or raise the limit";
+    NarrowShardGroup = "narrow_shard_group", Warning, "a shard group is too narrow for its load",
+        "the node's log names it; wait for the next group, or write to a new retention policy until then";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
 }
@@ -98,6 +103,7 @@ impl From<ServiceProblem> for Kind {
             ServiceProblem::SubscriptionStalled => Self::SubscriptionStalled,
             ServiceProblem::ContinuousQueryFailing => Self::ContinuousQueryFailing,
             ServiceProblem::SeriesLimit => Self::SeriesLimit,
+            ServiceProblem::NarrowShardGroup => Self::NarrowShardGroup,
         }
     }
 }
@@ -112,12 +118,14 @@ impl Kind {
     /// problem of a service does not affect replication.
     pub(crate) fn is_worth_waiting_for(problem: &Problem) -> bool {
         let others = [
+            Self::WrongClock,
             Self::DataLoss,
             Self::Corruption,
             Self::SubscriptionDropping,
             Self::SubscriptionStalled,
             Self::ContinuousQueryFailing,
             Self::SeriesLimit,
+            Self::NarrowShardGroup,
         ];
         !others.iter().any(|kind| kind.matches(problem))
     }

@@ -9,7 +9,7 @@
 //! 3. The batches get a version and a place in their [`streams`], and are tracked as in flight to each owner
 //!    (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others
-//!    ([`send`]).
+//!    ([`send`]). Small deliveries that wait for the same owner share a request ([`outbox`]).
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //!    If a shard's owners have changed by then, its batch is first sent again, because a new owner lacks it
@@ -34,6 +34,8 @@
 mod acks;
 mod credits;
 mod deliveries;
+mod delivery;
+mod outbox;
 mod oversized;
 mod retry_filter;
 mod send;
@@ -51,13 +53,16 @@ use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::{PlainError, Runtime};
 
+use super::backend::OnOrdered;
 use super::{Backend, Consistency, LocalCores, NewGroup, RoutedBatch, WriteError, WriteRequest, field_types};
 use crate::cluster::Nodes;
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cores::destination::Destination;
+use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 pub(crate) use credits::SendCredits;
+pub(crate) use outbox::Outbox;
 pub(crate) use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
@@ -80,6 +85,9 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// applied it.
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError>;
 
+    /// Returns whether this node holds the metadata lease. Waits briefly if a renewal is expected.
+    async fn confirm_lease(&self) -> bool;
+
     /// Catches up with the leader's metadata, unless this node is cut off from it.
     async fn refresh_metadata(&self);
 
@@ -101,6 +109,18 @@ pub trait LocalReplica: Backend + Clone + 'static {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, PlainError>;
+
+    /// Like [`register_fields`](Self::register_fields), while no node can act as the authority.
+    async fn assign_locally(
+        &self,
+        nodes: &dyn Nodes,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, PlainError>;
+
+    /// Gives fields other types on all cores of this node.
+    async fn replace_types(&self, group: ShardGroupId, types: Vec<FieldDefinition>)
+    -> Result<(), PlainError>;
 
     /// Returns the types that this node has journaled or stored for `fields`, or `None` if it lacks any.
     async fn local_types(
@@ -126,6 +146,7 @@ pub(crate) struct PeerContext {
     /// How long to wait for owners.
     pub write_timeout: Duration,
     pub send_credits: SendCredits,
+    pub outbox: Outbox,
     pub retry_filter: RetryFilter,
     pub streams: Streams,
 }
@@ -197,29 +218,30 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     async fn replicate(
         &self,
         peers: &PeerContext,
-        batches: Vec<RoutedBatch>,
+        mut batches: Vec<RoutedBatch>,
         consistency: Consistency,
+        on_ordered: OnOrdered<'_>,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         let _request = self.local.in_flight().begin_request();
         let Some(types) = self.local.field_types() else {
             return batches.iter().map(|_| Err(tidemark_engine::Error::Closed.into())).collect();
         };
-        let mut results = Vec::with_capacity(batches.len());
         // `result_indexes[i]` is the position in `results` of `to_send[i]`.
         let (mut to_send, mut result_indexes) = (Vec::new(), Vec::new());
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
         let authority =
             AuthorityClient { coordinator: self, peers, deadline_ns, has_refreshed: false.into() };
+        let mut results = field_types::remove_conflicting_rows(&mut batches, &types, &authority).await;
         for (index, mut routed) in batches.into_iter().enumerate() {
-            let check_result = field_types::remove_conflicting_rows(&mut routed, &types, &authority).await;
-            let check_result = check_result.and_then(|outcome| {
-                peers.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
-            });
-            if check_result.is_ok() && routed.write.batch.row_count() > 0 {
+            if results[index].is_err() {
+                continue;
+            }
+            if let Err(error) = peers.retry_filter.check(&mut routed, consistency, &*peers.nodes) {
+                results[index] = Err(error);
+            } else if routed.write.batch.row_count() > 0 {
                 to_send.push(routed);
                 result_indexes.push(index);
             }
-            results.push(check_result);
         }
         // Slow the client down if hints arrive faster than the disk can store them.
         if peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await.is_none() {
@@ -228,6 +250,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         }
         let next_version = || self.local.next_write_version();
         let (version, mut meta) = (next_version(), self.local.metadata());
+        on_ordered(Some(&results));
         let mut all_shards_exist = true;
         for routed in &mut to_send {
             // The shards may have changed owners while the request body was arriving.
@@ -244,21 +267,22 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let promise = self.local.in_flight().hold_promise(version);
         let mut newest_epoch = 0;
         while !to_send.is_empty() {
-            let acks = self.start_deliveries(peers, std::mem::take(&mut to_send), consistency, version);
+            let sent = Vec::from_iter(to_send.drain(..).map(Rc::new));
+            let acks = self.start_deliveries(peers, &meta, &sent, consistency, version);
             let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
             let _ = peers.runtime.timeout(timeout, acks.changed.until(|| acks.is_decided())).await;
             let sent_at = std::mem::replace(&mut meta, self.local.metadata()).index;
             if !all_shards_exist || meta.index != sent_at {
-                acks.fail_dropped_shards(&meta);
+                acks.fail_dropped_shards(&sent, &meta);
             }
             let errors = acks.errors();
-            acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
+            acks.deliveries.acknowledge(&sent, |index| errors[index].is_none(), self.local.lagging());
             // A former owner rejects its batch, which also fails the batches that are still in flight.
             let should_retry = meta.index != sent_at
                 && peers.runtime.monotonic_ns() < deadline_ns
-                && acks.batches.iter().any(|routed| routed.has_new_owners_in(&meta));
+                && sent.iter().any(|routed| routed.has_new_owners_in(&meta));
             let outcomes = std::mem::take(&mut result_indexes).into_iter().zip(errors);
-            for ((index, error), routed) in outcomes.zip(&acks.batches) {
+            for ((index, error), routed) in outcomes.zip(&sent) {
                 let should_resend = match error {
                     Some(_) => should_retry,
                     None => meta.index != sent_at && routed.has_new_owners_in(&meta),
@@ -329,13 +353,23 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
+        self.write_in_order(batches, consistency, &|_| {}).await
+    }
+
+    async fn write_in_order(
+        &self,
+        batches: Vec<RoutedBatch>,
+        consistency: Consistency,
+        on_ordered: OnOrdered<'_>,
+    ) -> Vec<Result<WriteOutcome, WriteError>> {
         match self.peers.get() {
             // Use this path even for shards that only this node owns. Other nodes may write to them too, so
             // field types must go through the type authority.
             Some(peers) if self.local.metadata().nodes.len() > 1 => {
-                self.replicate(peers, batches, consistency).await
+                self.replicate(peers, batches, consistency, on_ordered).await
             }
             _ => {
+                on_ordered(None);
                 let mut results = self.local.write(batches, consistency).await;
                 // This happens only to a write that was waiting while the node gained its first peer.
                 for result in results
@@ -347,6 +381,14 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
                 results
             }
         }
+    }
+
+    fn outboxes(&self) -> Option<&Outboxes> {
+        self.local.outboxes()
+    }
+
+    async fn sleep_for_write_timeout(&self) {
+        self.local.sleep_for_write_timeout().await;
     }
 
     async fn yield_now(&self) {

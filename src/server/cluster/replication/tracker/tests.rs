@@ -22,6 +22,7 @@ struct Node {
     incarnation: Option<u64>,
     promise: u64,
     pending: Vec<(NodeId, u64)>,
+    is_busy: bool,
 }
 
 struct Cluster {
@@ -69,7 +70,8 @@ impl Cluster {
             },
         ]);
         commands.for_each(|command| drop(apply(&mut meta, &command).expect("failed to apply a command")));
-        let node = Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new() };
+        let node =
+            Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new(), is_busy: false };
         let mut cluster =
             Self { meta, tracker: Tracker::new(LOCAL), nodes: vec![node; count as usize], now_ns: 0 };
         cluster.steps(2);
@@ -94,6 +96,7 @@ impl Cluster {
                 replicas: vec![(self.shard().id, node.state.clone())],
                 cursor: Cursor { incarnation, by_core: vec![1] },
                 is_complete: true,
+                is_busy: node.is_busy,
                 ..ReplicationStatus::default()
             });
             self.tracker.record(id, status, self.now_ns, self.now_ns + 1);
@@ -132,6 +135,15 @@ fn watermark_stops_after_the_newest_batch_and_the_shard_becomes_idle() {
     cluster.promise(50);
     assert_eq!(cluster.watermark_after(3), 10);
     assert!(cluster.tracker.active.is_empty());
+}
+
+#[test]
+fn only_a_node_that_is_busy_itself_polls_more_often() {
+    for (busy_node, is_urgent) in [(0, true), (1, false)] {
+        let mut cluster = Cluster::new(3);
+        cluster.nodes[busy_node].is_busy = true;
+        assert_eq!(cluster.step().is_urgent, is_urgent);
+    }
 }
 
 #[test]
@@ -228,6 +240,39 @@ fn fetch_waits_for_hints_but_not_forever() {
     (cluster.nodes[1].state, cluster.nodes[1].pending) = (up_to(20), vec![(LOCAL, 15)]);
     assert_eq!(cluster.steps(9).1, []);
     assert_eq!(cluster.steps(2).1, [Repair::CatchUp(NodeId(2))]);
+}
+
+#[test]
+fn fetch_waits_while_hints_arrive_but_not_forever() {
+    // Returns the second in which the replica is fetched.
+    let fetched_after = |hint_seconds: u64, is_queued: bool| {
+        let mut cluster = Cluster::new(2);
+        cluster.nodes[1].state = up_to(20);
+        cluster.nodes[1].pending.extend(is_queued.then_some((LOCAL, 15)));
+        (1..400).find(|second| {
+            if *second <= hint_seconds {
+                cluster.tracker.record_hints(Some(cluster.now_ns));
+            }
+            !cluster.step().repairs.is_empty()
+        })
+    };
+    assert_eq!(fetched_after(0, true), Some(11));
+    assert_eq!(fetched_after(60, true), Some(89));
+    assert_eq!(fetched_after(400, true), Some(301));
+    assert_eq!(fetched_after(400, false), Some(2));
+}
+
+#[test]
+fn status_shrinks_after_a_timeout_and_grows_while_it_is_quick() {
+    let mut tracker = Tracker::new(LOCAL);
+    let mut poll = |has_response: bool, milliseconds: u64| {
+        let status = has_response.then(|| ReplicationStatus { is_complete: false, ..Default::default() });
+        tracker.record(NodeId(2), status, 0, milliseconds * 1_000_000);
+        tracker.request_for(NodeId(2)).spans_max.0
+    };
+    assert_eq!([poll(true, 1_000), poll(false, 1)], [None; 2]);
+    assert_eq!([(); 4].map(|()| poll(false, 1_500)), [4_096, 512, 128, 128].map(Some));
+    assert_eq!([500, 250, 1, 1, 1].map(|time| poll(true, time)), [128, 384, 3_072, 24_576, 32_768].map(Some));
 }
 
 #[test]

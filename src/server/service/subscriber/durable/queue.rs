@@ -20,6 +20,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_memory::Reservation;
 
 use super::cache::Cache;
+use super::directory::STATE;
 use super::files::{Files, Opened};
 use super::ledger::Ledger;
 use super::record::QueueRecord;
@@ -56,7 +57,7 @@ pub(super) struct Queue<D: Disk> {
 impl<D: Disk> Queue<D> {
     /// Opens or creates a queue. `on_drop` is called with the points that are dropped or rejected.
     pub(super) async fn open(files: Rc<Files<D>>, on_drop: Rc<dyn Fn(u64, DropCause)>) -> Result<Self> {
-        let saved_state = SavedState::open(files.disk.clone(), format!("{}/state", files.dir)).await?;
+        let saved_state = SavedState::open(files.disk.clone(), format!("{}/{STATE}", files.dir)).await?;
         let saved_end = saved_state.get().unwrap_or_default().end;
         let Opened { journal, end, last_record } = files.open(saved_end).await?;
         let mut state = match saved_state.get() {
@@ -141,14 +142,13 @@ impl<D: Disk> Queue<D> {
     /// `text_bytes_max` of text, or this queue's [part](Resources::text_bytes_max) of the memory, unless
     /// there is only one. The list is empty if the queue turns out to be. An error may pass.
     ///
-    /// The sender *holds* the chunks until its next call, and the limit does not count them as dropped before
-    /// that. It must drop the previous reservation first.
+    /// The sender *holds* the chunks until its next call or [`let_go`](Self::let_go), and the limit does not
+    /// count them as dropped before that. It must drop the previous reservation first.
     pub(super) async fn read(&self, text_bytes_max: usize) -> Result<(Vec<Queued>, Reservation)> {
         let resources = self.resources();
         let mut room = text_bytes_max.min(resources.text_bytes_max()).max(1);
         let mut memory = resources.requests.reserve(Resources::request_bytes(room)).await?;
-        let dropped = self.ledger.borrow_mut().let_go();
-        self.after_change(dropped, DropCause::Limit);
+        self.let_go();
         let mut chunks = Vec::new();
         while room > 0 {
             let Some(next) = self.ledger.borrow().next_to_hold() else { break };
@@ -168,6 +168,12 @@ impl<D: Disk> Queue<D> {
         self.trim_caches();
         memory.set(Resources::request_bytes(chunks.iter().map(|it| it.chunk.text.text_bytes()).sum()));
         Ok((chunks, memory))
+    }
+
+    /// Takes back the chunks that the sender holds.
+    pub(super) fn let_go(&self) {
+        let dropped = self.ledger.borrow_mut().let_go();
+        self.after_change(dropped, DropCause::Limit);
     }
 
     /// Records that the destination has taken the held chunks before `to`, except for `rejected` points.
