@@ -8,6 +8,7 @@
 mod anti_entropy;
 mod clocks;
 mod cluster;
+mod cluster_size;
 mod crash_recovery;
 mod deletes;
 mod fencing;
@@ -16,6 +17,7 @@ mod first_start;
 mod lagging;
 mod lease;
 mod moves;
+mod narrow_links;
 mod node;
 mod node_pruning;
 #[path = "../oracle/mod.rs"]
@@ -41,6 +43,7 @@ mod salvage;
 mod schema_repair;
 mod stale_metadata;
 mod stale_reads;
+mod two_nodes;
 mod unavailable_replicas;
 mod widths;
 

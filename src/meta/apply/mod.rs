@@ -18,6 +18,7 @@ mod removals;
 mod rename;
 mod subscriptions;
 mod type_resets;
+pub mod unchanged;
 mod users;
 mod write_limits;
 

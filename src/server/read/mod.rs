@@ -41,6 +41,7 @@ mod remote_reads;
 mod remote_service;
 pub(crate) mod replica_selection;
 mod reply_memory;
+mod response_window;
 mod routing;
 pub(crate) mod schema_cache;
 mod tag_values;
@@ -429,6 +430,10 @@ impl DataSource for FanOut {
             policy.iter().flat_map(|policy| policy.groups_in(time)).map(|group| group.range()).collect();
         ranges.sort_unstable_by_key(|range| range.start);
         ranges
+    }
+
+    fn typed_ranges(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
+        self.group_ranges(policy, time)
     }
 
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {

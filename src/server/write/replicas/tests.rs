@@ -1,5 +1,6 @@
 //! Tests of replication to healthy, unreachable, hung and full owners in a mock cluster.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use tidemark_engine::Error;
@@ -22,7 +23,11 @@ use crate::cluster::{NodeState, ResponseStream, RpcError, RpcMethod};
 use crate::write::durable::tests::{subscribe, text_of, with_queue};
 use crate::write::{WriteRequest, WriteSummary, Writer};
 
+#[path = "sharing_tests.rs"]
+mod sharing;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
+const SLOW_REPLY_MS: u64 = 200;
 
 /// The simulated condition of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,8 +47,18 @@ enum Condition {
     RejectsAsTooLarge,
     /// Rejects a write as too large if it has a row with one of these timestamps.
     RejectsRows(&'static [i64]),
+    /// Cannot commit a command, and loses its lease five seconds after it has tried. Only for node 1.
+    WithoutMajority,
     /// Stores a write, but is meanwhile replaced as its shard's only owner by this node.
     ReplacedBy(u64),
+    /// Responds after `SLOW_REPLY_MS`.
+    Slow,
+    /// Rejects all batches of a request that has a row with this timestamp.
+    FailsOnRow(i64),
+    /// Refuses only the batch that has a row with this timestamp.
+    RefusesRow(i64),
+    /// The coordinator never finishes storing a hint.
+    HintsHang,
 }
 
 impl Condition {
@@ -61,9 +76,15 @@ struct Cluster {
     conditions: RefCell<BTreeMap<u64, Condition>>,
     /// The node and the rows' field types of each stored batch.
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
+    /// The node and the number of batches of each write request.
+    requests: RefCell<Vec<(u64, usize)>>,
+    last_version: Cell<u64>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
+    /// The number of `RegisterFields` requests.
+    type_requests: Cell<usize>,
+    has_lease: Cell<bool>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
@@ -85,6 +106,12 @@ impl Cluster {
             .rows()
             .flat_map(|row| batch.layout(row.layout).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
         self.stored.borrow_mut().push((node, rows.collect()));
+    }
+
+    fn register(&self, group: ShardGroupId, request: &[FieldDefinition]) -> Vec<FieldDefinition> {
+        let resolved = self.registered_types.borrow().resolve(group, request);
+        self.registered_types.borrow_mut().insert(group, &resolved);
+        resolved
     }
 
     fn nodes_with_data(&self) -> Vec<u64> {
@@ -129,8 +156,9 @@ impl Nodes for Node {
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let cluster = Rc::clone(&self.0);
         Box::pin(async move {
-            cluster.runtime.sleep(Duration::from_millis(1)).await;
             let condition = cluster.condition(node.0);
+            let reply_ms = if condition == Condition::Slow { SLOW_REPLY_MS } else { 1 };
+            cluster.runtime.sleep(Duration::from_millis(reply_ms)).await;
             if condition == Condition::Hung {
                 cluster.runtime.sleep(timeout).await;
                 return Err(RpcError::Unknown(format!("node {node} did not respond in time")));
@@ -139,14 +167,13 @@ impl Nodes for Node {
             if method == RpcMethod::RegisterFields {
                 let (group, request): (ShardGroupId, Vec<FieldDefinition>) =
                     binary::decode_exact(&body).expect("failed to decode the request");
-                let mut types = cluster.registered_types.borrow_mut();
-                let resolved = types.resolve(group, &request);
-                types.insert(group, &resolved);
+                cluster.type_requests.update(|count| count + 1);
                 response.push(0);
-                resolved.put(&mut response);
+                cluster.register(group, &request).put(&mut response);
                 return Ok(response);
             }
             let requests = decode_batches(&body).expect("failed to decode the batches");
+            cluster.requests.borrow_mut().push((node.0, requests.len()));
             if requests.iter().any(|request| condition.is_too_large(&request.write.batch)) {
                 return Err(RpcError::TooLarge);
             }
@@ -157,8 +184,17 @@ impl Nodes for Node {
                 (group.shards[0].epoch, meta.index) = (2, 2);
                 cluster.meta.replace(Arc::new(meta));
             }
-            for request in requests {
+            let has_row = |batch: &Batch, time| batch.rows().any(|row| row.timestamp == time);
+            for request in &requests {
                 match condition {
+                    Condition::FailsOnRow(time)
+                        if requests.iter().any(|it| has_row(&it.write.batch, time)) =>
+                    {
+                        ReplicaWriteResult::Rejected("the shard is closed".to_owned()).put(&mut response)
+                    }
+                    Condition::RefusesRow(time) if has_row(&request.write.batch, time) => {
+                        ReplicaWriteResult::Refused.put(&mut response)
+                    }
                     Condition::Full => {
                         ReplicaWriteResult::Rejected("write pool is full".to_owned()).put(&mut response)
                     }
@@ -199,6 +235,9 @@ impl Hints for Node {
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<(), Error>> {
         let (cluster, count) = (Rc::clone(&self.0), entries.len());
         Box::pin(async move {
+            if cluster.condition(1) == Condition::HintsHang {
+                std::future::pending::<()>().await;
+            }
             cluster.hinted.borrow_mut().extend(std::iter::repeat_n(node.0, count));
             Ok(())
         })
@@ -227,7 +266,8 @@ impl Backend for Node {
     }
 
     fn next_write_version(&self) -> Version {
-        Version::new(1, 1)
+        self.0.last_version.set(self.0.last_version.get() + 1);
+        Version::new(self.0.last_version.get(), 1)
     }
 
     async fn write(
@@ -278,6 +318,11 @@ impl LocalReplica for Node {
         group: ShardGroupId,
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError> {
+        if self.0.condition(1) == Condition::WithoutMajority {
+            self.0.runtime.sleep(Duration::from_secs(5)).await;
+            self.0.has_lease.set(false);
+            return std::future::pending().await;
+        }
         let mut meta = ClusterMeta::clone(&self.0.meta.borrow());
         tidemark_meta::apply::apply(&mut meta, &Command::MoveTypeAuthority { group, unreachable })?;
         *self.0.meta.borrow_mut() = Arc::new(meta);
@@ -287,10 +332,27 @@ impl LocalReplica for Node {
     async fn register_fields(
         &self,
         _: &dyn Nodes,
+        group: ShardGroupId,
+        request: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, PlainError> {
+        Ok(self.0.register(group, &request))
+    }
+
+    async fn assign_locally(
+        &self,
+        _: &dyn Nodes,
         _: ShardGroupId,
         request: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, PlainError> {
         Ok(request)
+    }
+
+    async fn replace_types(&self, _: ShardGroupId, _: Vec<FieldDefinition>) -> Result<(), PlainError> {
+        Err("the cached types came from the authority".into())
+    }
+
+    async fn confirm_lease(&self) -> bool {
+        self.0.has_lease.get()
     }
 
     async fn refresh_metadata(&self) {}
@@ -361,12 +423,11 @@ struct WriteReport {
     elapsed: Duration,
 }
 
-/// Runs `test` with the writer of node 1 and a request at `level`.
-fn with_writer<T: 'static>(
+/// Runs `test` with the coordinator's writer.
+fn simulate<T: 'static>(
     meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
-    level: Consistency,
-    test: impl AsyncFnOnce(Writer<WriteCoordinator<Node>>, WriteRequest<'static>, Rc<Cluster>) -> T + 'static,
+    test: impl AsyncFnOnce(Rc<Cluster>, Writer<WriteCoordinator<Node>>) -> T + 'static,
 ) -> T {
     let simulation = Simulation::new(7);
     let runtime = simulation.runtime();
@@ -374,8 +435,12 @@ fn with_writer<T: 'static>(
         runtime: runtime.clone(),
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
+        requests: RefCell::default(),
+        last_version: Cell::default(),
         hinted: RefCell::default(),
         registered_types: RefCell::default(),
+        type_requests: Cell::default(),
+        has_lease: Cell::new(true),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
         lagging: LaggingReplicas::new(crate::cores::lagging::SharedLags::new(1), 0),
@@ -391,21 +456,24 @@ fn with_writer<T: 'static>(
             streams: Streams::new(1),
             write_timeout: TIMEOUT,
             send_credits: SendCredits::new(192 << 20),
+            outbox: Outbox::default(),
             retry_filter: RetryFilter::new(1_000),
         });
-        let writer = Writer::new(coordinator);
-        let request = WriteRequest {
-            database: "db",
-            retention_policy: "",
-            destination_id: None,
-            precision: Precision::Nanosecond,
-            consistency: level,
-            now: 0,
-            unsigned: false,
-            validate_keys: false,
-        };
-        test(writer, request, cluster).await
+        test(cluster, Writer::new(coordinator)).await
     })
+}
+
+fn request(level: Consistency) -> WriteRequest<'static> {
+    WriteRequest {
+        database: "db",
+        retention_policy: "",
+        destination_id: None,
+        precision: Precision::Nanosecond,
+        consistency: level,
+        now: 0,
+        unsigned: false,
+        validate_keys: false,
+    }
 }
 
 fn write_to(
@@ -414,8 +482,8 @@ fn write_to(
     level: Consistency,
     lines: &'static str,
 ) -> WriteReport {
-    with_writer(meta, conditions, level, async move |writer, request, cluster| {
-        let runtime = cluster.runtime.clone();
+    simulate(meta, conditions, async move |cluster, writer| {
+        let (runtime, request) = (cluster.runtime.clone(), request(level));
         let start_ns = runtime.monotonic_ns();
         let result = writer.write_lines(&request, lines.as_bytes()).await;
         let elapsed = Duration::from_nanos(runtime.monotonic_ns() - start_ns);
@@ -552,7 +620,8 @@ fn oversized_point_returns_413_only_if_level_cannot_be_met() {
 #[test]
 fn write_that_waits_for_a_field_type_is_queued_where_it_gets_its_version() {
     let meta = metadata_with_serving_owners(&[1, 3]);
-    let text = with_writer(meta, &[], Consistency::One, async |writer, request, cluster| {
+    let text = simulate(meta, &[], async |cluster, writer| {
+        let request = request(Consistency::One);
         writer.write_lines(&request, b"m v=1 1").await.expect("write failed");
         let outbox = subscribe(&mut cluster.meta.borrow_mut(), &cluster.outboxes);
         cluster.conditions.borrow_mut().insert(2, Condition::BrieflyUnreachable);
@@ -632,7 +701,7 @@ fn type_authority_fails_over_after_a_delay() {
     assert_eq!(
         (report.status, report.result),
         (503, Err(message.to_owned())),
-        "no other node owns a shard of the group"
+        "the only holder has not been down for long"
     );
     assert!(report.cluster.stored.borrow().is_empty() && report.cluster.hinted.borrow().is_empty());
 
@@ -645,4 +714,58 @@ fn type_authority_fails_over_after_a_delay() {
             report.cluster.meta.borrow().live_group(ShardGroupId(1)).map(|group| group.type_authority);
         assert_eq!((authority, report.cluster.nodes_with_data()), (Some(NodeId(3)), vec![1, 3]));
     }
+}
+
+#[test]
+fn types_are_assigned_locally_only_without_a_lease_or_a_holder() {
+    let check = |owners: &[u64], conditions: &[(u64, Condition)], level, expected: (u16, u64)| {
+        let report = write_to(metadata_with_serving_owners(owners), conditions, level, "m v=1 1");
+        assert_eq!((report.status, report.elapsed.as_secs()), expected, "{:?}", report.result);
+        assert_eq!(*report.cluster.hinted.borrow(), [2]);
+    };
+    let stopped = (2, Condition::Stopped);
+    check(&[2], &[stopped], Consistency::Any, (204, 0));
+    check(&[2], &[stopped], Consistency::One, (503, 0));
+    check(&[1, 2], &[stopped, (1, Condition::WithoutMajority)], Consistency::One, (204, 5));
+}
+
+/// Returns metadata with two groups of 16 shards, which meet at time 1000. Each has one of `owners` as its
+/// only owner and its type authority.
+fn metadata_with_wide_groups(owners: [u64; 2]) -> Arc<ClusterMeta> {
+    let mut meta = (*metadata_with_serving_owners(&[2])).clone();
+    let policy = Arc::make_mut(&mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0]);
+    let groups = [(1, i64::MIN, 1_000, owners[0]), (2, 1_000, i64::MAX, owners[1])];
+    let groups = groups.map(|(id, start, end, owner)| {
+        let owners = vec![ShardOwner { node: NodeId(owner), slot: 0, state: OwnerState::Serving }];
+        let shard = |at| ShardInfo { id: ShardId(100 * id + at), epoch: 1, owners: owners.clone() };
+        let (shards, type_authority) = ((0..16).map(shard).collect(), NodeId(owner));
+        let (id, last_delete) = (ShardGroupId(id), Version::default());
+        Arc::new(ShardGroupInfo { id, start, end, deleted_at: None, type_authority, last_delete, shards })
+    });
+    policy.shard_groups = groups.into_iter().collect();
+    Arc::new(meta)
+}
+
+fn write_to_wide_groups(conditions: &[(u64, Condition)], line: fn(i64) -> String) -> WriteReport {
+    let lines = String::from_iter((0..200).map(line)).leak();
+    write_to(metadata_with_wide_groups([2, 3]), conditions, Consistency::One, lines)
+}
+
+#[test]
+fn types_are_agreed_once_per_write_and_group() {
+    let report = write_to_wide_groups(&[], |at| format!("m{at} v=1 {}\n", at % 2 * 1_000));
+    assert_eq!((report.status, report.cluster.type_requests.get()), (204, 2));
+    assert!(report.cluster.stored.borrow().len() > 20, "the write reached too few shards");
+
+    // One more request confirms the type before it rejects rows.
+    let report = write_to_wide_groups(&[], |at| format!("m,h={at} v=1{} 1\n", ["", "i"][at as usize % 2]));
+    assert_eq!((report.status, report.cluster.type_requests.get()), (400, 2));
+    let types = Vec::from_iter(report.cluster.stored.take().into_iter().flat_map(|(_, types)| types));
+    assert_eq!(types, [types[0]; 100]);
+}
+
+#[test]
+fn unresolved_types_fail_only_their_group() {
+    let report = write_to_wide_groups(&[(2, Condition::Hung)], |at| format!("m v=1 {}\n", at * 10));
+    assert_eq!((report.status, report.cluster.nodes_with_data()), (503, vec![3]));
 }
