@@ -4,6 +4,7 @@ mod alerts;
 mod continuous_query;
 mod durable_delivery;
 mod durable_links;
+mod durable_queue;
 mod edge_site;
 mod failing_queries;
 mod redelivery;
