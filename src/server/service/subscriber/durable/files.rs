@@ -16,7 +16,7 @@ use super::directory::RECORDS;
 use super::record::{Position, QueueRecord};
 use super::resources::Resources;
 
-/// How long reads must fail before their records are given up. Network disks take up to a minute to fail over.
+/// How long reads must fail before their records are given up. A network disk may need that to fail over.
 pub(super) const UNREADABLE_NS_MAX: u64 = 60_000_000_000;
 
 /// Bytes of records that are verified and copied before yielding.

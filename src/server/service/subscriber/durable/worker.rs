@@ -160,8 +160,8 @@ impl<D: Disk> Worker<D> {
     }
 }
 
-/// Maintains the queue after each change, but at most once per [`SAVE_INTERVAL`] while it is within its limit.
-/// Never returns.
+/// Maintains the queue after each change, but at most once per [`SAVE_INTERVAL`] while it is within its
+/// limit. Never returns.
 async fn maintain<D: Disk>(queue: &Queue<D>, name: &str) {
     let runtime = &queue.resources().runtime;
     let (mut is_idle, mut has_failed) = (false, false);
