@@ -9,7 +9,7 @@
 //! 3. The batches get a version and a place in their [`streams`], and are tracked as in flight to each owner
 //!    (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others
-//!    ([`send`]). Small deliveries that wait for the same owner share a request ([`outbox`]).
+//!    ([`send`]). Small deliveries that wait for the same owner share a request ([`combiner`]).
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //!    If a shard's owners have changed by then, its batch is first sent again, because a new owner lacks it
@@ -32,10 +32,10 @@
 //! the client may be writing to a recreated database.
 
 mod acks;
+mod combiner;
 mod credits;
 mod deliveries;
 mod delivery;
-mod outbox;
 mod oversized;
 mod retry_filter;
 mod send;
@@ -61,8 +61,8 @@ use crate::cores::destination::Destination;
 use crate::cores::outbox::Outboxes;
 use crate::cores::series_watch::SeriesWatch;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
+pub(crate) use combiner::Combiner;
 pub(crate) use credits::SendCredits;
-pub(crate) use outbox::Outbox;
 pub(crate) use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
@@ -146,7 +146,7 @@ pub(crate) struct PeerContext {
     /// How long to wait for owners.
     pub write_timeout: Duration,
     pub send_credits: SendCredits,
-    pub outbox: Outbox,
+    pub combiner: Combiner,
     pub retry_filter: RetryFilter,
     pub streams: Streams,
 }

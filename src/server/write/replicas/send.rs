@@ -13,8 +13,8 @@ use tidemark_meta::ClusterMeta;
 use tidemark_runtime::{PlainError, Priority};
 
 use super::acks::AckTracker;
+use super::combiner::Request;
 use super::delivery::Delivery;
-use super::outbox::Request;
 use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::NodeState;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch};
@@ -45,7 +45,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         version: Version,
     ) -> Rc<AckTracker> {
         peers.send_credits.forget_removed_nodes(meta);
-        peers.outbox.forget_removed_nodes(meta);
+        peers.combiner.forget_removed_nodes(meta);
         let acks = Rc::new(AckTracker::new(batches, consistency));
         for delivery in Delivery::to_each_owner(batches, &acks, peers.nodes.local_id()) {
             let (coordinator, node) = (self.clone(), delivery.node);

@@ -456,7 +456,7 @@ fn simulate<T: 'static>(
             streams: Streams::new(1),
             write_timeout: TIMEOUT,
             send_credits: SendCredits::new(192 << 20),
-            outbox: Outbox::default(),
+            combiner: Combiner::default(),
             retry_filter: RetryFilter::new(1_000),
         });
         test(cluster, Writer::new(coordinator)).await

@@ -52,7 +52,7 @@ pub(super) struct Request<F> {
 
 /// The requests of one core, by peer.
 #[derive(Default)]
-pub(crate) struct Outbox(RefCell<BTreeMap<NodeId, Rc<PeerQueue>>>);
+pub(crate) struct Combiner(RefCell<BTreeMap<NodeId, Rc<PeerQueue>>>);
 
 #[derive(Default)]
 struct PeerQueue {
@@ -78,7 +78,7 @@ struct SharedRequest {
 /// A place in a peer's window.
 struct Slot<'a>(&'a PeerQueue);
 
-impl Outbox {
+impl Combiner {
     pub(super) fn forget_removed_nodes(&self, meta: &ClusterMeta) {
         let mut queues = self.0.borrow_mut();
         if queues.len() >= meta.nodes.len() {
@@ -95,7 +95,7 @@ impl<F: Fn(&mut Vec<u8>)> Request<F> {
     /// Sends the batches with those of other writes if the peer's window is full. Returns `None` if the
     /// caller must [send them alone](Self::send_alone). They are sent even if this future is dropped.
     pub(super) async fn try_share(&self, peers: &PeerContext) -> Option<Results> {
-        let (queue, window) = (peers.outbox.queue(self.node), (WINDOWS_TOTAL / self.peer_count).max(1));
+        let (queue, window) = (peers.combiner.queue(self.node), (WINDOWS_TOTAL / self.peer_count).max(1));
         let must_wait = queue.next.borrow().is_some() || queue.unanswered.get() >= window;
         if !must_wait || !self.is_small() || queue.is_rejecting.get() {
             return None;
@@ -121,7 +121,7 @@ impl<F: Fn(&mut Vec<u8>)> Request<F> {
 
     /// Sends the batches now, and returns one result for each.
     pub(super) async fn send_alone(&self, peers: &PeerContext) -> Results {
-        let (queue, mut body) = (peers.outbox.queue(self.node), Vec::new());
+        let (queue, mut body) = (peers.combiner.queue(self.node), Vec::new());
         (self.encode)(&mut body);
         let _slot = self.is_small().then(|| Slot::take(&queue));
         let response = peers.nodes.call(self.node, RpcMethod::Write, body, peers.write_timeout).await;
