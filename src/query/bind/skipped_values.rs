@@ -2,7 +2,7 @@
 //!
 //! A name without a cast reads one type, or all numbers. As in InfluxDB, it silently skips the other types of
 //! other groups. A second type within a group comes only from a failure, such as a partition in which both
-//! sides chose one. No client was told of a conflict then, so none expects its values to be hidden.
+//! sides chose one. No write reported a conflict then, so none expects its values to be hidden.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;

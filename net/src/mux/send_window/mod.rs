@@ -132,8 +132,8 @@ impl SendWindow {
         self.capacity.allows(self.in_flight + self.grants.iter().map(|grant| grant.bytes).sum::<u64>())
     }
 
-    /// Charges a frame of at most `wanted` bytes, or else puts the sender in line. `ping` is the number of its
-    /// next PING.
+    /// Charges a frame of at most `wanted` bytes, or else puts the sender in line. `ping` is the number of
+    /// its next PING.
     fn request(&mut self, id: SenderId, wanted: usize, ping: u64, waker: &Waker) -> Permit {
         if self.is_silent(id) {
             return Permit::default();

@@ -8,18 +8,10 @@ use ::raft::eraftpb::Message;
 use tidemark_engine::disk::Disk;
 use tidemark_runtime::Priority;
 
-use super::{Driver, Input};
+use super::{Driver, Input, Transfer};
 use crate::raft::RaftRpc;
 use crate::raft::config::MESSAGE_BYTES;
 use crate::raft::message::{bundle, encode_message};
-
-/// An open transfer of appends.
-pub(super) struct Transfer {
-    /// The index of its last entry.
-    last_index: u64,
-    /// Whether a later append has been dropped.
-    has_dropped: bool,
-}
 
 impl<D: Disk> Driver<D> {
     /// Starts a transfer if `appends` are large. Returns the encoded ones that can go with other messages.

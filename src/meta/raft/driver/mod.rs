@@ -87,6 +87,14 @@ struct DeliveryReport {
     is_delivered: bool,
 }
 
+/// An open transfer of appends.
+struct Transfer {
+    /// The index of its last entry.
+    last_index: u64,
+    /// Whether a later append has been dropped.
+    has_dropped: bool,
+}
+
 /// The Raft driver. Each process has one, on core 0. A "member" is a Raft member id, which differs from the
 /// node id.
 pub(crate) struct Driver<D: Disk> {
@@ -103,7 +111,7 @@ pub(crate) struct Driver<D: Disk> {
     /// A channel on which the tasks that send messages report back to the driver.
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     /// The open transfer of appends to each member.
-    transfers: HashMap<u64, appends::Transfer>,
+    transfers: HashMap<u64, Transfer>,
     /// Unlike a delivery report, the end of a transfer wakes the driver.
     transfer_ends: (flume::Sender<Input>, flume::Receiver<Input>),
     proposals: Proposals,

@@ -21,14 +21,13 @@ mod status;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_lite::future::yield_now;
 use tidemark_engine::data::RetentionPolicyId;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, DurableSubscription, SubscriptionId};
+use tidemark_runtime::{SharedAtomics, SharedSlots};
 
 pub(crate) use chunk::{Chunk, Text};
 pub use status::{DeliveryState, DestinationStatus};
@@ -76,26 +75,26 @@ pub(crate) enum Refusal {
 }
 
 /// Counts in a shared total until it is dropped.
-struct Counted(Arc<AtomicU64>, u64);
+struct Counted(SharedAtomics, u64);
 
 impl Counted {
-    /// Also returns the previous total.
-    fn add(total: &Arc<AtomicU64>, amount: u64) -> (Self, u64) {
-        (Self(Arc::clone(total), amount), total.fetch_add(amount, Relaxed))
+    fn add(total: &SharedAtomics, amount: u64) -> Self {
+        total.add(0, amount as i64);
+        Self(total.clone(), amount)
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Relaxed);
+        self.0.add(0, -(self.1 as i64));
     }
 }
 
 /// The outboxes of a node.
 pub struct Outboxes {
-    current: Mutex<Current>,
+    current: SharedSlots<Current>,
     /// The memory of the admitted lines. The slots of one write share theirs.
-    pending_bytes: Arc<AtomicU64>,
+    pending_bytes: SharedAtomics,
     pending_bytes_max: u64,
 }
 
@@ -106,33 +105,38 @@ struct Current {
     outboxes: BTreeMap<QueueId, (RetentionPolicyId, Arc<Outbox>)>,
 }
 
+impl Current {
+    fn follow(&mut self, meta: &ClusterMeta) {
+        if self.index >= Some(meta.index) {
+            return;
+        }
+        let mut previous = std::mem::take(&mut self.outboxes);
+        for (_, policy, subscription) in meta.durable_subscriptions() {
+            for id in QueueId::all_of(subscription) {
+                let entry = previous.remove(&id).unwrap_or_else(|| (policy.id, Arc::default()));
+                self.outboxes.insert(id, entry);
+            }
+        }
+        self.index = Some(meta.index);
+        for (_, outbox) in previous.into_values() {
+            outbox.closed.set(0, 1);
+            outbox.discard_if_closed();
+        }
+    }
+}
+
 impl Outboxes {
     pub(crate) fn new(pending_bytes_max: u64) -> Self {
-        Self { current: Mutex::default(), pending_bytes: Arc::default(), pending_bytes_max }
+        Self { current: SharedSlots::new(1), pending_bytes: SharedAtomics::new(1), pending_bytes_max }
     }
 
     /// Opens and closes outboxes, unless they already reflect `meta` or later metadata.
     pub(crate) fn follow(&self, meta: &ClusterMeta) {
-        let mut current = self.lock();
-        if current.index >= Some(meta.index) {
-            return;
-        }
-        let mut previous = std::mem::take(&mut current.outboxes);
-        for (_, policy, subscription) in meta.durable_subscriptions() {
-            for id in QueueId::all_of(subscription) {
-                let entry = previous.remove(&id).unwrap_or_else(|| (policy.id, Arc::default()));
-                current.outboxes.insert(id, entry);
-            }
-        }
-        current.index = Some(meta.index);
-        for (_, outbox) in previous.into_values() {
-            outbox.is_closed.store(true, SeqCst);
-            outbox.discard_if_closed();
-        }
+        self.current.with(0, |current| current.follow(meta));
     }
 
     pub(crate) fn get(&self, id: QueueId) -> Option<Arc<Outbox>> {
-        self.lock().outboxes.get(&id).map(|(_, outbox)| Arc::clone(outbox))
+        self.current.with(0, |current| current.outboxes.get(&id).map(|(_, outbox)| Arc::clone(outbox)))
     }
 
     /// Admits lines to the outboxes of `policy`. The caller may store them only if this succeeds.
@@ -142,23 +146,19 @@ impl Outboxes {
         policy: RetentionPolicyId,
         lines: Lines,
     ) -> Result<Admitted, Refusal> {
-        self.follow(meta);
-        let outboxes: Vec<_> =
-            self.lock().outboxes.values().filter(|it| it.0 == policy).map(|it| Arc::clone(&it.1)).collect();
-        if outboxes.iter().any(|outbox| outbox.is_failing.load(Relaxed)) {
+        let outboxes: Vec<_> = self.current.with(0, |current| {
+            current.follow(meta);
+            current.outboxes.values().filter(|it| it.0 == policy).map(|it| Arc::clone(&it.1)).collect()
+        });
+        if outboxes.iter().any(|outbox| outbox.failing.get(0) != 0) {
             return Err(Refusal::QueueIsFailing);
         }
         let chunk_bytes: u64 = lines.chunks.iter().map(Chunk::memory_bytes).sum();
-        let (charge, others) =
-            Counted::add(&self.pending_bytes, chunk_bytes + SLOT_BYTES * outboxes.len() as u64);
-        match others < self.pending_bytes_max {
+        let charge = Counted::add(&self.pending_bytes, chunk_bytes + SLOT_BYTES * outboxes.len() as u64);
+        match self.pending_bytes.get(0) - charge.1 < self.pending_bytes_max {
             true => Ok(Admitted { lines: Arc::new((lines, charge)), outboxes }),
             false => Err(Refusal::DiskIsBehind),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -168,17 +168,17 @@ const SLOT_BYTES: u64 = 512;
 /// The channel to one queue. [`Outboxes::admit`] bounds it.
 pub(crate) struct Outbox {
     slots: (flume::Sender<Slot>, flume::Receiver<Slot>),
-    pending_points: Arc<AtomicU64>,
-    /// Only the home core changes it.
-    is_failing: AtomicBool,
-    /// Whether the subscription was dropped.
-    is_closed: AtomicBool,
+    pending_points: SharedAtomics,
+    /// 1 while appends fail. Only the home core changes it.
+    failing: SharedAtomics,
+    /// 1 once the subscription is dropped.
+    closed: SharedAtomics,
 }
 
 impl Default for Outbox {
     fn default() -> Self {
-        let (pending_points, is_failing, is_closed) = Default::default();
-        Self { slots: flume::unbounded(), pending_points, is_failing, is_closed }
+        let [pending_points, failing, closed] = std::array::from_fn(|_| SharedAtomics::new(1));
+        Self { slots: flume::unbounded(), pending_points, failing, closed }
     }
 }
 
@@ -194,15 +194,20 @@ impl Outbox {
 
     /// Returns the points of the slots that still exist.
     pub(crate) fn pending_points(&self) -> u64 {
-        self.pending_points.load(Relaxed)
+        self.pending_points.get(0)
     }
 
     pub(crate) fn set_failing(&self, is_failing: bool) {
-        self.is_failing.store(is_failing, Relaxed);
+        self.failing.set(0, is_failing.into());
     }
 
+    fn is_closed(&self) -> bool {
+        self.closed.get(0) != 0
+    }
+
+    /// Follows each send and the closing. The channel's lock orders the two, so no slot is left behind.
     fn discard_if_closed(&self) {
-        if self.is_closed.load(SeqCst) {
+        if self.is_closed() {
             self.slots.1.drain().for_each(drop);
         }
     }
@@ -262,7 +267,7 @@ impl Admitted {
         let mut submitted = Submitted { verdicts: Vec::new(), replies: Vec::new() };
         for outbox in self.outboxes {
             let ((decide, verdict), (reply, replied)) = (flume::bounded(1), flume::bounded(1));
-            let (lines, _points) = (Arc::clone(&self.lines), Counted::add(&outbox.pending_points, points).0);
+            let (lines, _points) = (Arc::clone(&self.lines), Counted::add(&outbox.pending_points, points));
             let _ = outbox.slots.0.send(Slot { lines, _points, verdict, reply });
             outbox.discard_if_closed();
             submitted.verdicts.push(decide);
@@ -293,7 +298,7 @@ impl Submitted {
         drop(self.verdicts);
         for (reply, outbox) in self.replies {
             let result = reply.recv_async().await.unwrap_or(Err(Error::Closed));
-            if !outbox.is_closed.load(SeqCst) {
+            if !outbox.is_closed() {
                 result?;
             }
         }
