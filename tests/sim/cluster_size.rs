@@ -97,7 +97,9 @@ impl Fleet {
 fn syncs_per_write_grow_more_slowly_than_the_cluster() {
     let [small, large] = [3, 12].map(|nodes| simulate(nodes, 1, async |fleet| fleet.run(200, 10, One).await));
     println!("syncs per write and writes per second: {small:?} on 3 nodes, {large:?} on 12");
-    assert!(large.0 < 3.0 * small.0);
+    // Without pauses, the ratio is that of the sizes.
+    assert!(large.0 < 2.5 * small.0);
+    assert!(large.1 > 0.85 * small.1, "sharing must not slow the agents down");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! A core has a *window* of unanswered small requests for each peer. While it has room, a delivery is sent at
 //! once. Otherwise the delivery joins the peer's next request, which leaves when the window has room, when it
-//! is full, or after the peer's usual response time.
+//! is full, or after a small part of the peer's usual response time.
 //!
 //! - Batches are never merged. Each keeps its version, span, epoch and result.
 //! - A task of its own sends a shared request, so no delivery depends on another one being polled.
@@ -31,9 +31,11 @@ const WINDOWS_TOTAL: usize = 16;
 /// From this uncompressed size on, the cost of an RPC is small beside that of its rows.
 const FULL_REQUEST_BYTES: usize = 64 << 10;
 
-/// The bounds of the wait for room in a window. The lower one applies to a peer whose recent responses were
-/// quick because they needed no sync. The upper one is half the shortest delay before a hint.
-const WAIT_MIN: Duration = Duration::from_millis(5);
+/// A request waits for the peer's usual response time divided by this, which also bounds the throughput that
+/// clients can lose. Waiting for the response itself would make each write span two of the peer's commits.
+const WAITS_PER_REPLY: u64 = 16;
+
+/// Half the shortest delay before a hint.
 const WAIT_MAX: Duration = Duration::from_millis(25);
 
 type Results = Result<Vec<ReplicaWriteResult>, PlainError>;
@@ -141,7 +143,7 @@ fn start_shared_request(
     window: usize,
 ) -> Rc<SharedRequest> {
     let wait = match peers.nodes.state(node) {
-        NodeState::Up { reply_ns } => Duration::from_nanos(reply_ns).clamp(WAIT_MIN, WAIT_MAX),
+        NodeState::Up { reply_ns } => Duration::from_nanos(reply_ns / WAITS_PER_REPLY).min(WAIT_MAX),
         _ => WAIT_MAX,
     };
     let (nodes, runtime, timeout) = (Rc::clone(&peers.nodes), peers.runtime.clone(), peers.write_timeout);

@@ -7,17 +7,23 @@ use super::*;
 /// The window of a write to one peer.
 const WINDOW: i64 = 16;
 
-/// Sends all `bodies` at once. Returns the status and the milliseconds of each write.
+/// A sixteenth of the response time that the mock reports.
+const WAIT_US: u64 = 6;
+const SLOW_REPLY_US: u64 = 1_000 * SLOW_REPLY_MS;
+
+/// Sends `bodies` in order, a nanosecond apart. Returns the status and the microseconds of each write.
 fn write_together(
     meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
     bodies: Vec<(Consistency, String)>,
 ) -> (Rc<Cluster>, Vec<(u16, u64)>) {
     simulate(meta, conditions, async move |cluster, writer| {
-        let start_ms = cluster.runtime.monotonic_ms();
-        let writes = bodies.iter().map(async |(level, lines)| {
+        let writes = bodies.iter().zip(0..).map(async |((level, lines), position)| {
+            cluster.runtime.sleep(Duration::from_nanos(position)).await;
+            let start_ns = cluster.runtime.monotonic_ns();
             let result = writer.write_lines(&request(*level), lines.as_bytes()).await;
-            (result.map_or_else(|error| error.status(), |_| 204), cluster.runtime.monotonic_ms() - start_ms)
+            let status = result.map_or_else(|error| error.status(), |_| 204);
+            (status, (cluster.runtime.monotonic_ns() - start_ns) / 1_000)
         });
         let outcomes = join_all(writes.collect()).await;
         cluster.runtime.sleep(3 * TIMEOUT).await;
@@ -44,16 +50,16 @@ fn failed(outcomes: &[(u16, u64)]) -> Vec<(usize, u16)> {
 
 #[test]
 fn writes_beyond_the_window_share_a_request() {
-    let check = |count, expected_sizes: &[usize], expected_ms| {
+    let check = |count, expected_sizes: &[usize], expected_us| {
         let meta = metadata_with(&[1, 2, 3].map(|node| (node, OwnerState::Serving)), 1);
         let (cluster, outcomes) = write_together(meta, &[], points(count, Consistency::All));
         assert_eq!([2, 3].map(|node| request_sizes(&cluster, node)), [expected_sizes; 2]);
-        assert_eq!(outcomes.iter().max(), Some(&(204, expected_ms)));
+        assert_eq!(outcomes.iter().max(), Some(&(204, expected_us)));
         assert_eq!(cluster.stored.borrow().len(), 3 * count as usize);
     };
-    check(1, &[1], 1);
-    check(8, &[1; 8], 1);
-    check(50, &[1, 1, 1, 1, 1, 1, 1, 1, 42], 2);
+    check(1, &[1], 1_000);
+    check(8, &[1; 8], 1_000);
+    check(50, &[1, 1, 1, 1, 1, 1, 1, 1, 42], 1_000 + WAIT_US);
 }
 
 #[test]
@@ -63,7 +69,7 @@ fn large_write_and_full_request_do_not_wait() {
     for more in [vec![large], vec![text(40_000), text(40_000)]] {
         let bodies = [points(WINDOW, Consistency::One), more].concat();
         let (_, outcomes) = write_together(only_on_node_2(), &[(2, Condition::Slow)], bodies);
-        assert!(outcomes.iter().all(|outcome| *outcome == (204, SLOW_REPLY_MS)), "{outcomes:?}");
+        assert!(outcomes.iter().all(|outcome| *outcome == (204, SLOW_REPLY_US)), "{outcomes:?}");
     }
 }
 
@@ -71,7 +77,7 @@ fn large_write_and_full_request_do_not_wait() {
 fn slow_peer_delays_a_request_only_briefly() {
     let bodies = points(WINDOW + 2, Consistency::One);
     let (_, outcomes) = write_together(only_on_node_2(), &[(2, Condition::Slow)], bodies);
-    assert_eq!(outcomes.iter().max(), Some(&(204, SLOW_REPLY_MS + 5)));
+    assert_eq!(outcomes.iter().max(), Some(&(204, SLOW_REPLY_US + WAIT_US)));
 }
 
 #[test]
@@ -121,7 +127,7 @@ fn write_that_waits_for_its_hint_does_not_delay_the_others() {
     bodies[WINDOW as usize].0 = Consistency::Any;
     let conditions = [(1, Condition::HintsHang), (2, Condition::Slow)];
     let (_, outcomes) = write_together(only_on_node_2(), &conditions, bodies);
-    assert_eq!(outcomes.last(), Some(&(204, SLOW_REPLY_MS + 5)));
+    assert_eq!(outcomes.last(), Some(&(204, SLOW_REPLY_US + WAIT_US)));
 }
 
 /// Returns a cluster of `nodes` nodes that each own one shard.
@@ -148,7 +154,7 @@ fn as_many_large_writes_fit_in_flight_on_thirty_nodes_as_on_three() {
         let (_, outcomes) = write_together(one_shard_per_node(nodes), &conditions, bodies);
         // A write that had to wait for credit would take two responses.
         assert!(
-            outcomes.iter().all(|(status, ms)| *status == 204 && *ms < 2 * SLOW_REPLY_MS),
+            outcomes.iter().all(|(status, us)| *status == 204 && *us < 2 * SLOW_REPLY_US),
             "{outcomes:?}"
         );
     }
