@@ -161,9 +161,10 @@ fn backlog_row(meta: &ClusterMeta, node: NodeId, status: &DestinationStatus, now
         [&database.name, &policy.name, &subscription.name, &destination].map(|it| Cell::text(it.as_str())),
     );
     row.extend([integer(node.0), Cell::text(state_name(status.state))]);
-    row.extend([status.points, status.bytes, status.limit_bytes].map(integer));
-    row.push(Cell::Integer(status.oldest_at.map_or(0, |at| now.saturating_sub(at).max(0) / SECOND)));
-    row.extend([status.sent, status.dropped, status.rejected].map(integer));
+    let age = status.oldest_at.map_or(0, |at| now.saturating_sub(at).max(0) / SECOND) as u64;
+    let numbers =
+        [status.points, status.bytes, status.limit_bytes, age, status.sent, status.dropped, status.rejected];
+    row.extend(numbers.map(|number| if status.is_counted() { integer(number) } else { Cell::Null }));
     row.push(Cell::text(status.error.as_str()));
     Some(row)
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::support::edge::backlog;
 use crate::support::points::{QUIET, execute};
 use crate::support::{Node, encode, wait_until};
 
@@ -31,6 +32,8 @@ fn edge_site_forwards_every_write_across_outages_and_a_change_of_token() {
         for statement in statements.lines() {
             if place == "-- At the center" {
                 token = first_value(&as_admin(&center, statement), 0).as_str().map(str::to_owned).or(token);
+            } else if statement == "SHOW SUBSCRIPTION BACKLOG" {
+                wait_until("the backlog is listed", || backlog(&edge)[0]["points"].is_u64());
             } else {
                 let url = format!("http://{}@{address}", token.as_deref().expect("no token yet"));
                 execute(&edge, &statement.replace("https://tmk_…@central.example.org", &url));

@@ -85,8 +85,13 @@ impl DestinationStatus {
         QueueId { subscription: self.subscription, destination: self.destination }
     }
 
+    /// Returns whether the numbers include everything in the queue's files.
+    pub(crate) fn is_counted(&self) -> bool {
+        !matches!(self.state, DeliveryState::Failed | DeliveryState::Opening)
+    }
+
     /// Returns whether it is certain that no point waits.
     pub(crate) fn is_drained(&self) -> bool {
-        self.points == 0 && !matches!(self.state, DeliveryState::Failed | DeliveryState::Opening)
+        self.points == 0 && self.is_counted()
     }
 }
