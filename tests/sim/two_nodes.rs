@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use futures_lite::future::{or, zip};
+use futures_lite::future::zip;
 use tidemark::write::Consistency::{self, All, Any, One};
+use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
-use tidemark_meta::Command;
+use tidemark_meta::{Command, ContainerName, DeleteTarget};
+use tidemark_model::TimeRange;
 
 use crate::anti_entropy::sleep;
 use crate::cluster::{World, with_large_stack};
@@ -132,12 +134,21 @@ fn survivor_accepts_new_fields_although_the_voter_died_during_a_drop() {
     simulate_cluster(async |world| {
         start_pair(&world, 2).await;
         let (voter, survivor) = (node(&world, 0), node(&world, 1));
-        let has_begun = async {
-            while survivor.cores().view().current().pending_deletes.is_empty() {
-                world.simulation.runtime().sleep(Duration::from_micros(20)).await;
-            }
+        // The first step of `DROP MEASUREMENT m`.
+        let target = DeleteTarget {
+            database: voter.cores().view().current().databases[0].id,
+            retention_policy: None,
+            measurements: Some(vec![b"m".to_vec()]),
+            series: None,
+            time: TimeRange::ALL,
+            drops_measurements: true,
+            pattern: None,
+            fields: None,
         };
-        or(has_begun, async { _ = cells(&voter, "DROP MEASUREMENT m").await }).await;
+        let (version, coordinator) = (voter.cores().next_version(), NodeId(voter.cores().node()));
+        let name = ContainerName { database: "db".to_owned(), retention_policy: None };
+        let start_delete = Command::StartNamedDelete { version, coordinator, target, name };
+        voter.cores().propose(start_delete).await.expect("failed to start the delete");
         world.kill(0, false);
         assert!(survivor.cores().view().current().pending_deletes.iter().any(|it| !it.is_acknowledged));
         assert_eq!(write(&world, 1, One, &in_both_weeks("m new=1i", 1)).await.0, 204);
