@@ -32,7 +32,7 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention, series_limit};
 use crate::statement::executor::Executor;
-use crate::write::replicas::{Outbox, PeerContext, RetryFilter, SendCredits, Streams};
+use crate::write::replicas::{Combiner, PeerContext, RetryFilter, SendCredits, Streams};
 use crate::write::{WriteBackend, Writer};
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
@@ -232,7 +232,7 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime: cores.runtime().clone(),
         write_timeout,
         send_credits: SendCredits::new(cores.memory().deliveries),
-        outbox: Outbox::default(),
+        combiner: Combiner::default(),
         retry_filter: RetryFilter::new(cores.memory().retry_hashes),
         streams: Streams::new(cores.runtime().random()),
     });
