@@ -156,7 +156,7 @@ fn bind_level<'a>(
             ranks_rows,
             dialect: scope.dialect,
             is_written: outer.is_none() && statement.target.is_some(),
-            is_derived: false,
+            aligns_integrals: select.aligns_integrals,
             date_parts: select.date_parts.clone(),
             windows: select.windows(),
             fill: select.fill,

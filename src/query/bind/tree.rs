@@ -40,8 +40,8 @@ pub(crate) struct BoundSelect {
     pub dialect: Dialect,
     /// Whether the rows go straight to INTO.
     pub is_written: bool,
-    /// Whether the planner has derived this query to compute a part of another's results.
-    pub is_derived: bool,
+    /// Whether an integral without windows has the time of other aggregates. InfluxDB gives floats time 0.
+    pub aligns_integrals: bool,
     pub date_parts: Vec<DatePart>,
     pub windows: Windows,
     pub fill: Fill,

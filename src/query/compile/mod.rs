@@ -67,6 +67,8 @@ pub struct CompiledSelect {
     pub(crate) dialect: Dialect,
     /// Whether `integral` counts only the time that the date parts in WHERE select.
     pub schedules_integrals: bool,
+    /// Whether there is an `integral`, in a query that has an extension even without the outer ones.
+    pub aligns_integrals: bool,
     /// Whether a `shift` or a period reads an earlier time range.
     pub has_period: bool,
     /// Whether INTO has computed tags or `AS *`, at any depth. It must then fail rather than lose any value.
@@ -324,6 +326,8 @@ impl Compiler {
             is_combined: holds_points || self.has_nested_select || !self.date_parts.is_empty(),
             dialect: self.dialect,
             schedules_integrals: false,
+            aligns_integrals: statement.values().any(|it| calls_any(it, |it| it == Function::Integral))
+                && Dialect::of(statement) == Dialect::Extended,
             has_period: statement.values().any(|it| contains(it, &has_period)),
             is_copy: self.has_target && chooses_names(statement),
             keeps_names: fields.iter().any(Field::keeps_names),

@@ -134,7 +134,7 @@ fn transformation(select: &BoundSelect, call: &Typed, every: Option<i64>) -> Opt
         Function::Elapsed => Transform::Elapsed { unit: second.unwrap_or(1) },
         Function::Integral => Transform::Integral {
             unit: second.unwrap_or(SECOND),
-            uses_range_start: select.is_derived && every.is_none(),
+            uses_range_start: select.aligns_integrals && every.is_none(),
         },
         _ => {
             let hold = call.integer_argument(2).and_then(|hold| usize::try_from(hold).ok());

@@ -35,7 +35,7 @@ impl BoundSelect {
             series_order: Vec::new(),
             ranks_rows: false,
             is_written: false,
-            is_derived: true,
+            aligns_integrals: true,
             outer_ascending: None,
             fields,
             names: Vec::new(),

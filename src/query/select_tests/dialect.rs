@@ -221,6 +221,8 @@ fn integral_shares_the_row_of_the_functions_that_it_is_combined_with() {
     check(&[
         (&format!("integral(v), max(v) {from}"), "[[0,110,null],[5,null,9"),
         (&format!("integral(v), max(v), increase(n) {from}"), "[[5,110,9,4"),
+        (&format!("integral(v * 2) + max(v) {from}"), "[[5,229"),
+        (&format!("integral(v) + max(v) {from} AND v IS NOT NULL"), "[[5,119"),
         (&format!("integral(v), total(max(v)) {from}"), "[[5,110,9"),
         (&format!("integral(v), max(v), shift(max(v), 10s) {from}"), "[[5,110,9,2"),
         (&format!("total(integral(v) + max(v)) {from}"), "[[5,119"),
