@@ -114,7 +114,7 @@ fn surge_on_a_group_from_before_the_cluster_grew_warns_until_the_runbook_is_foll
     let (_, runbook) =
         include_str!("../../docs/runbooks.md").split_once("## Widen a narrow").expect("no runbook");
     let blocks = Vec::from_iter(runbook.split("```sql").skip(1).filter_map(|it| it.split("```").next()));
-    let (widen, switch_back) = (blocks[0], blocks[1]);
+    let (widen, switch_back) = (blocks[0], [blocks[1], blocks[2], blocks[3]]);
     simulate_cluster(async move |world| {
         let follow = async |block: &str| {
             for statement in block.trim().lines() {
@@ -135,7 +135,9 @@ fn surge_on_a_group_from_before_the_cluster_grew_warns_until_the_runbook_is_foll
         assert_eq!(write(&world, 0, 100).await.len(), 3, "a new policy uses every core");
         sleep(&world, 360).await;
         assert!(!has_warning(&world).await, "the surge has moved");
-        follow(switch_back).await;
+        for step in switch_back {
+            follow(step).await;
+        }
         assert_eq!(
             cells(&node(&world, 0), "SELECT count(v) FROM m WHERE time < now() + 1d").await,
             "144120i"

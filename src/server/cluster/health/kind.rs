@@ -91,7 +91,7 @@ kinds! {
         "if a node failed to count, fix the other problems; otherwise see SHOW SERIES LIMITS, fix the \
          sender, and drop the series or raise the limit";
     NarrowShardGroup = "narrow_shard_group", Warning, "a shard group is too narrow for its load",
-        "the node's log names it; wait for the next group, or write to a new retention policy until then";
+        "the node's log names it; wait for a wider group, or write to a new retention policy until then";
     Unknown = "unknown", Warning, "a node with a later release has a problem",
         "run `tidemarkd cluster status` through that node";
 }
