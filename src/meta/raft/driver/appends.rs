@@ -13,6 +13,19 @@ use crate::raft::RaftRpc;
 use crate::raft::config::MESSAGE_BYTES;
 use crate::raft::message::{bundle, encode_message};
 
+/// Returns whether the transport sends a bundle of `messages` as a bulk transfer.
+fn is_bulk(messages: &Vec<Vec<u8>>) -> bool {
+    RaftRpc::Messages.is_bulk(bundle(messages).len())
+}
+
+/// Groups small `appends` and `others` into one bundle, or into two if one would be a bulk transfer.
+pub(super) fn small_bundles(appends: Vec<Vec<u8>>, others: Vec<Vec<u8>>) -> Vec<Vec<Vec<u8>>> {
+    let (append_count, mut first) = (appends.len(), appends);
+    first.extend(others);
+    let second = if is_bulk(&first) { first.split_off(append_count) } else { Vec::new() };
+    [first, second].into_iter().filter(|messages| !messages.is_empty()).collect()
+}
+
 impl<D: Disk> Driver<D> {
     /// Starts a transfer if `appends` are large. Returns the encoded ones that can go with other messages.
     pub(super) fn send_large_appends(&mut self, member: u64, appends: &[Message]) -> Vec<Vec<u8>> {
@@ -30,7 +43,7 @@ impl<D: Disk> Driver<D> {
             messages.push(message);
         }
         let has_dropped = messages.len() < appends.len();
-        let is_large = has_dropped || RaftRpc::Messages.is_bulk(bytes);
+        let is_large = has_dropped || is_bulk(&messages);
         let Some(node) = self.node_for_member(member).filter(|_| is_large) else { return messages };
         self.transfers.insert(member, Transfer { last_index, has_dropped });
         let response = self.shared.transport.call(node, RaftRpc::Messages, bundle(&messages));
@@ -53,5 +66,24 @@ impl<D: Disk> Driver<D> {
             Some(progress) => progress.pause(),
             None => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_never_makes_small_appends_a_bulk_transfer() {
+        let heartbeat = vec![2; 40];
+        let appends = (0..5_000).map(|bytes| vec![vec![1; bytes]]).filter(|appends| !is_bulk(appends));
+        let counts = Vec::from_iter(appends.map(|appends| {
+            let bundles = small_bundles(appends.clone(), vec![heartbeat.clone()]);
+            assert!(!bundles.iter().any(is_bulk));
+            assert_eq!(bundles.concat(), [appends[0].clone(), heartbeat.clone()]);
+            bundles.len()
+        }));
+        assert_eq!((counts.first(), counts.last()), (Some(&1), Some(&2)));
+        assert!(small_bundles(Vec::new(), Vec::new()).is_empty());
     }
 }

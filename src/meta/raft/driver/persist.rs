@@ -10,6 +10,7 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_runtime::{LocalFuture, Priority};
 
+use super::appends::small_bundles;
 use super::{DeliveryReport, Driver, nanos};
 use crate::feature::Feature;
 use crate::raft::RaftRpc;
@@ -115,9 +116,8 @@ impl<D: Disk> Driver<D> {
             }
         }
         for (member, (appends, others)) in by_member {
-            let mut messages = self.send_large_appends(member, &appends);
-            messages.extend(others);
-            if !messages.is_empty() {
+            let appends = self.send_large_appends(member, &appends);
+            for messages in small_bundles(appends, others) {
                 self.send_bundle(member, messages, false);
             }
         }
