@@ -29,8 +29,9 @@ const PERIOD_MS: i64 = 10_000;
 /// A PONG is overdue after this long, or after four horizons if that is longer.
 const OVERDUE_MS_MIN: u64 = 1_000;
 
-/// A link is narrow if it has a queue for `SATURATED_MS` without a break, although it carries less than
-/// 8 Mbit/s. It stays so for `NARROW_MS`, which spans the pauses between most agents' writes.
+/// A link is narrow if it has a queue for `SATURATED_MS` without a break and makes a sender wait, although it
+/// carries less than 8 Mbit/s. It stays so for `NARROW_MS`, which spans the pauses between most agents'
+/// writes.
 const NARROW_BYTES_PER_MS: u64 = 1_000;
 const SATURATED_MS: u64 = 1_000;
 const NARROW_MS: u64 = 600_000;
@@ -48,6 +49,8 @@ pub(super) struct Capacity {
     /// The first and the last of the latest unbroken run of PONGs that were delayed by a queue.
     queued_ms: Option<(u64, u64)>,
     narrow_until_ms: u64,
+    /// When a sender last had to wait for the window.
+    waited_ms: Option<u64>,
 }
 
 /// What has been measured in the current period.
@@ -72,6 +75,7 @@ impl Default for Capacity {
             period: Period::default(),
             queued_ms: None,
             narrow_until_ms: 0,
+            waited_ms: None,
         }
     }
 }
@@ -97,6 +101,10 @@ impl Capacity {
 
     pub(super) fn is_narrow(&self, now_ms: u64) -> bool {
         now_ms < self.narrow_until_ms
+    }
+
+    pub(super) fn record_wait(&mut self, now_ms: u64) {
+        self.waited_ms = Some(now_ms);
     }
 
     pub(super) fn is_overdue(&self, flight: &Flight, now_ms: u64) -> bool {
@@ -142,7 +150,7 @@ impl Capacity {
         self.queued_ms = is_queued.then_some((since_ms, now_ms));
         if self.size >= NARROW_BYTES_PER_MS * self.horizon_ms() {
             self.narrow_until_ms = 0;
-        } else if is_queued && now_ms >= since_ms + SATURATED_MS {
+        } else if is_queued && now_ms >= since_ms + SATURATED_MS && self.waited_ms >= Some(since_ms) {
             self.narrow_until_ms = now_ms + NARROW_MS;
         }
     }

@@ -53,6 +53,7 @@ pub struct SendWindow {
     grants: Vec<Grant>,
     /// When the peer last confirmed a flight.
     confirmed_ms: u64,
+    is_reported_narrow: bool,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +100,12 @@ impl SendWindow {
     /// Returns whether the link was lately saturated at a low rate.
     pub fn is_narrow(&self) -> bool {
         self.capacity.is_narrow(self.now_ms)
+    }
+
+    /// Returns [`is_narrow`](Self::is_narrow) once after each change, so that only one core reports it.
+    pub fn take_narrowness_change(&mut self) -> Option<bool> {
+        let is_narrow = self.is_narrow();
+        (std::mem::replace(&mut self.is_reported_narrow, is_narrow) != is_narrow).then_some(is_narrow)
     }
 
     /// Starts over with the smallest size, because the peer may come back behind another link.
@@ -150,6 +157,7 @@ impl SendWindow {
             self.in_flight += cost;
         } else {
             bytes = 0;
+            self.capacity.record_wait(self.now_ms);
             if self.waiters.iter().all(|(waiter, _)| *waiter != id) {
                 self.waiters.push_back((id, waker.clone()));
             }

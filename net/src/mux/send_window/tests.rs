@@ -277,3 +277,24 @@ fn occasional_stalls_do_not_make_a_link_narrow() {
         assert!(!window.is_narrow());
     }
 }
+
+#[test]
+fn late_pongs_make_a_link_narrow_only_if_a_sender_waits() {
+    for must_wait in [false, true] {
+        let window = TestWindow::default();
+        let mut connection = window.connect();
+        connection.grow_to(20_000);
+        for _ in 0..30 {
+            let earlier_pings = connection.pings;
+            if must_wait {
+                connection.fill();
+            } else {
+                assert!(connection.send_frame(usize::MAX).must_ping);
+            }
+            window.advance(80);
+            connection.pacer.confirm(earlier_pings);
+        }
+        let changes = [(); 2].map(|()| window.0.window.borrow_mut().take_narrowness_change());
+        assert_eq!(changes, [must_wait.then_some(true), None]);
+    }
+}

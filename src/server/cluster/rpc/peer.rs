@@ -100,6 +100,11 @@ impl Peer {
     /// tick.
     pub(crate) fn update_reachability(&self, now_ns: u64) {
         self.is_narrow.set(self.window.is_narrow());
+        match self.window.take_narrowness_change() {
+            Some(true) => tracing::info!(peer = self.bulk.node.0, "link to peer is narrow; pacing writes"),
+            Some(false) => tracing::info!(peer = self.bulk.node.0, "link to peer no longer counts as narrow"),
+            None => {}
+        }
         let is_unreachable = self.state(now_ns) == NodeState::Unreachable;
         self.unreachable_since_ns
             .set(is_unreachable.then(|| self.unreachable_since_ns.get().unwrap_or(now_ns)));

@@ -45,6 +45,11 @@ impl PeerWindow {
         self.access(|window| window.is_narrow())
     }
 
+    /// See [`SendWindow::take_narrowness_change`].
+    pub(super) fn take_narrowness_change(&self) -> Option<bool> {
+        self.access(SendWindow::take_narrowness_change)
+    }
+
     /// See [`SendWindow::reset`].
     pub(super) fn reset(&self) {
         self.access(SendWindow::reset);
