@@ -48,6 +48,8 @@ struct Call {
     /// Number of request bytes already framed.
     framed_bytes: usize,
     stage: Stage,
+    /// The time that was left until the deadline when the call was admitted.
+    timeout_ms: Option<u64>,
     /// When a frame of the call was last written or received.
     progress_ms: Option<u64>,
     response_window: ResponseWindow,
@@ -101,6 +103,12 @@ impl ClientState {
         }
     }
 
+    /// Returns whether `request` must not be started, because it has a deadline and the link is overloaded.
+    /// It would probably be canceled half sent, and take the link from requests that can finish.
+    pub(crate) fn must_shed(&self, request: &OutgoingRequest) -> bool {
+        request.deadline_ms.is_some() && self.wire.pacer.as_ref().is_some_and(Pacer::is_overloaded)
+    }
+
     /// Queues a request and returns its stream ID. Returns `None` if the request is too large or the
     /// connection has run out of stream IDs.
     pub fn start_call(&mut self, request: OutgoingRequest) -> Option<u32> {
@@ -117,6 +125,7 @@ impl ClientState {
                 size,
                 framed_bytes: 0,
                 stage: Stage::Queued,
+                timeout_ms: None,
                 progress_ms: None,
                 response_window,
                 pending_control: None,
@@ -148,6 +157,11 @@ impl ClientState {
     /// Cancels a call. A request that has not been sent completely has no effect on the server.
     pub fn cancel(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
+        if let (Some(pacer), Some(timeout_ms)) = (&self.wire.pacer, call.timeout_ms)
+            && call.framed_bytes < call.size as usize
+        {
+            pacer.record_missed_deadline(timeout_ms);
+        }
         match call.stage {
             Stage::Queued => {
                 self.calls.remove(&stream);
@@ -241,7 +255,7 @@ impl ClientState {
                 None => {}
             }
         }
-        self.admit_queued();
+        self.admit_queued(now_ms);
         while self.wire.has_capacity()
             && let Some(stream) = self.send_queue.pop()
         {
@@ -253,7 +267,7 @@ impl ClientState {
     }
 
     /// Moves queued requests to the send queue, in order, while they fit in the request window.
-    fn admit_queued(&mut self) {
+    fn admit_queued(&mut self, now_ms: u64) {
         for (waiting, request_window) in self.waiting.iter_mut().zip(&mut self.request_windows) {
             while let Some(stream) = waiting.front() {
                 if let Some(call) = self.calls.get_mut(stream) {
@@ -261,6 +275,7 @@ impl ClientState {
                         break;
                     }
                     call.stage = Stage::Admitted;
+                    call.timeout_ms = call.request.deadline_ms.map(|ms| ms.saturating_sub(now_ms));
                     self.send_queue.push(*stream);
                 }
                 waiting.pop_front();

@@ -27,6 +27,8 @@ pub mod connection;
 pub(crate) mod flow;
 pub mod frame;
 pub mod handshake;
+#[cfg(test)]
+mod overload_tests;
 pub mod send_window;
 pub mod server;
 #[cfg(test)]

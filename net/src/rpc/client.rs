@@ -259,6 +259,9 @@ impl Client {
             let deadline_ms = timeout_ms.map(|timeout_ms| now_ms + timeout_ms);
             let outgoing =
                 OutgoingRequest { method, is_urgent, body, deadline_ms, window: RESPONSE_WINDOW_BYTES };
+            if side.mux.must_shed(&outgoing) {
+                return Err(RequestError::NotSent("the link to the node is overloaded".to_owned()));
+            }
             let Some(stream) = side.mux.start_call(outgoing) else {
                 side.close_reason = Some("the connection has run out of stream IDs".to_owned());
                 side.mux.wire.go_away(CloseReason::GoingAway);

@@ -36,6 +36,10 @@ const NARROW_BYTES_PER_MS: u64 = 1_000;
 const SATURATED_MS: u64 = 1_000;
 const NARROW_MS: u64 = 600_000;
 
+/// A narrow link is overloaded for this many timeouts after a request has missed its deadline unsent. Such
+/// requests can waste the link for one timeout before the first miss and one after it: a quarter of the time.
+const OVERLOAD_TIMEOUTS: u64 = 6;
+
 #[derive(Debug)]
 pub(super) struct Capacity {
     size: u64,
@@ -49,6 +53,7 @@ pub(super) struct Capacity {
     /// The first and the last of the latest unbroken run of PONGs that were delayed by a queue.
     queued_ms: Option<(u64, u64)>,
     narrow_until_ms: u64,
+    overloaded_until_ms: u64,
     /// When a sender last had to wait for the window.
     waited_ms: Option<u64>,
 }
@@ -75,6 +80,7 @@ impl Default for Capacity {
             period: Period::default(),
             queued_ms: None,
             narrow_until_ms: 0,
+            overloaded_until_ms: 0,
             waited_ms: None,
         }
     }
@@ -103,12 +109,28 @@ impl Capacity {
         now_ms < self.narrow_until_ms
     }
 
+    /// Returns whether the link is narrow, has lately missed a deadline, and is still busy. The pause between
+    /// one bulk request and the next does not count as idle.
+    pub(super) fn is_overloaded(&self, now_ms: u64) -> bool {
+        let is_busy = self.waited_ms.is_some_and(|waited_ms| now_ms <= waited_ms + self.overdue_ms());
+        self.is_narrow(now_ms) && now_ms < self.overloaded_until_ms && is_busy
+    }
+
+    pub(super) fn record_missed_deadline(&mut self, timeout_ms: u64, now_ms: u64) {
+        let until_ms = now_ms.saturating_add(timeout_ms.saturating_mul(OVERLOAD_TIMEOUTS));
+        self.overloaded_until_ms = self.overloaded_until_ms.max(until_ms);
+    }
+
     pub(super) fn record_wait(&mut self, now_ms: u64) {
         self.waited_ms = Some(now_ms);
     }
 
     pub(super) fn is_overdue(&self, flight: &Flight, now_ms: u64) -> bool {
-        now_ms.saturating_sub(flight.pinged_ms) > OVERDUE_MS_MIN.max(4 * self.horizon_ms())
+        now_ms.saturating_sub(flight.pinged_ms) > self.overdue_ms()
+    }
+
+    fn overdue_ms(&self) -> u64 {
+        OVERDUE_MS_MIN.max(4 * self.horizon_ms())
     }
 
     fn horizon_ms(&self) -> u64 {

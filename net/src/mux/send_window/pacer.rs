@@ -75,6 +75,15 @@ impl Pacer {
         })
     }
 
+    /// Records that a request which had `timeout_ms` was given up before all of it was sent.
+    pub(crate) fn record_missed_deadline(&self, timeout_ms: u64) {
+        update(&*self.window, |window| window.capacity.record_missed_deadline(timeout_ms, window.now_ms));
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        update(&*self.window, |window| window.capacity.is_overloaded(window.now_ms))
+    }
+
     /// Returns the round trip of the empty link, once it has been measured.
     pub(crate) fn round_trip_ms(&self) -> Option<u64> {
         update(&*self.window, |window| window.capacity.base_ms())

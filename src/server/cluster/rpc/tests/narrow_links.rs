@@ -227,6 +227,10 @@ fn writes_that_exceed_a_narrow_link_do_not_delay_heartbeats() {
         let results = lab.with_heartbeats(join_all((0..60).map(write).collect())).await;
         assert!(results[0].0.is_ok() && results.iter().any(|(result, _)| result.is_err()), "{results:?}");
         assert!(results.iter().all(|(_, elapsed_ms)| *elapsed_ms <= 5_000), "a write keeps its deadline");
+        let is_shed = |(result, elapsed_ms): &(_, u64)| {
+            matches!(result, Err(RpcError::NotSent(_))) && *elapsed_ms < 1_000
+        };
+        assert!(results.iter().any(is_shed), "{results:?}");
         assert_eq!(lab.far.hints_arrived_ns(), hints_arrived_ns, "these writes are not hints");
     });
 }
