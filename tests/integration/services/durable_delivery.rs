@@ -70,11 +70,11 @@ fn missing_database_or_policy_and_a_wrong_parameter_discard_nothing() {
 #[test]
 fn every_endpoint_rejects_only_the_conflicting_points() {
     for path in ["/write", "/api/v2/write", "/api/v3/write_lp"] {
-        let center = node_with(&["taken v=\"text\" 1"]);
+        let center = node_with(&["taken t=\"text\" 1"]);
         let edge = edge::start(1, "", &[url(&center) + path]);
-        write(&edge, "d", &["m v=1 1", "taken v=1 2", "taken v=2 3", "m s=\"a\nb\" 2"]);
+        write(&edge, "d", &["m v=1 1", "taken t=1 2", "taken t=2 3", "m s=\"a\nb\" 2"]);
         assert_eq!(drain(&edge), [2, 0, 2], "{path}");
-        assert_points(&center, "d", &["m v=1 1", "m s=\"a\\nb\" 2", "taken v=\"text\" 1"]);
+        assert_points(&center, "d", &["m v=1 1", "m s=\"a\\nb\" 2", "taken t=\"text\" 1"]);
         assert!(edge.log().contains("field type conflict"), "{path}: {}", edge.log());
     }
 }

@@ -43,7 +43,8 @@ pub fn backlog(node: &Node) -> Vec<Map<String, Value>> {
 
 /// Waits until every queue is empty, and returns the totals of sent, dropped and rejected points.
 pub fn drain(node: &Node) -> [u64; 3] {
-    wait_until("the backlog is empty", || backlog(node).iter().all(|row| row["points"] == 0));
+    let is_empty = |row: &Map<String, Value>| row["points"] == 0 && row["state"] != "opening";
+    wait_until("the backlog is empty", || backlog(node).iter().all(is_empty));
     let rows = backlog(node);
     ["sent", "dropped", "rejected"].map(|name| rows.iter().flat_map(|row| row[name].as_u64()).sum())
 }
