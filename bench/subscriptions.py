@@ -23,7 +23,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -39,9 +39,12 @@ CONNECTIONS = 4
 TURNS = 4
 # Lines are generated for this many hosts, and repeated with later times and other values.
 HOSTS, VARIANTS = 5000, 5
+# Writers wait while a server is this far behind, because a plain subscription drops what exceeds 16 MiB.
+LAG_BYTES_MAX = 8 << 20
+WAIT_SECONDS = 120
 ROUND_TRIP_SECONDS = 0.1
 # As much as the link needs for a backlog.
-DRAIN_SECONDS = 15
+DRAIN_SECONDS = 14
 CPU_FIELDS = ["user", "system", "idle", "nice", "iowait", "irq", "softirq", "steal", "guest", "guest_nice"]
 
 # Returns a line without its time for the host with this number.
@@ -79,27 +82,52 @@ def bodies(line: LineFormat, lines_per_write: int) -> Iterator[bytes]:
         yield from (template.replace(b"@", b"%d" % second) for template in variant)
 
 
-class Destination(BaseHTTPRequestHandler):
+def as_forwarded(body: bytes) -> bytes:
+    """Returns the lines with their times in nanoseconds."""
+    return body.replace(b"\n", b"000000000\n")
+
+
+class Destination(ThreadingHTTPServer):
+    """Counts the text that it has yet to receive, so that nothing needs to poll the measured server."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self._missing_bytes, self._changed = 0, threading.Condition()
+
+    def expect(self, text_bytes: int) -> None:
+        with self._changed:
+            self._missing_bytes += text_bytes
+            self._changed.notify_all()
+
+    def wait(self, missing_bytes_max: int = 0) -> None:
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._missing_bytes <= missing_bytes_max, WAIT_SECONDS):
+                sys.exit(f"a subscription has not delivered {self._missing_bytes} bytes")
+
+
+class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    server: Destination
 
     def handle(self) -> None:
-        try:
+        # This is how a durable subscription closes a connection.
+        with suppress(ConnectionResetError):
             super().handle()
-        except ConnectionResetError:
-            pass  # This is how a durable subscription closes a connection.
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["Content-Length"]))
+        body = self.rfile.read(int(self.headers["Content-Length"]))
         self.wfile.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        # A gzip file ends with the length of its text.
+        is_gzip = self.headers["Content-Encoding"] == "gzip"
+        self.server.expect(-(int.from_bytes(body[-4:], "little") if is_gzip else len(body)))
 
 
 @contextmanager
-def destination() -> Iterator[int]:
-    """Runs a destination, and yields its port."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), Destination) as server:
+def destination() -> Iterator[Destination]:
+    with Destination() as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield server.server_port
+            yield server
         finally:
             server.shutdown()
 
@@ -121,23 +149,20 @@ def forwarding(binary: Path, port: int, cores: int, destination_port: int, mode:
             yield node
 
 
-def wait_until_delivered(node: Node, gauge: str) -> None:
-    wait_until(f"port {node.port} has delivered its points", lambda: node.metric(gauge) == 0, 0.1)
-    if dropped := node.metric("subscription_points_dropped_total"):
-        sys.exit(f"the subscription on port {node.port} dropped {dropped:.0f} points")
-
-
 def measure_input(options: argparse.Namespace, name: str, writes: Iterator[bytes], per_turn: int) -> None:
     with ExitStack() as stack:
-        port, pool = stack.enter_context(destination()), stack.enter_context(ThreadPoolExecutor(CONNECTIONS))
+        pool = stack.enter_context(ThreadPoolExecutor(CONNECTIONS))
+        sinks = [stack.enter_context(destination()) for _ in range(2)]
         nodes = [
             stack.enter_context(forwarding(options.binary, options.port + 10 * side, 1, port, mode))
-            for side, mode in enumerate(["DURABLE", ""])
+            for side, port, mode in [(0, sinks[0].server_port, "DURABLE"), (1, sinks[1].server_port, "")]
         ]
         clients = [[Client(node.address, keep_alive=True) for _ in range(CONNECTIONS)] for node in nodes]
 
         def send(side: int, turn: list[bytes], connection: int) -> None:
             for body in turn[connection::CONNECTIONS]:
+                sinks[side].wait(LAG_BYTES_MAX)
+                sinks[side].expect(len(as_forwarded(body)))
                 store(clients[side][connection], body, {})
 
         def nanoseconds_per_byte(turns: int) -> tuple[float, float]:
@@ -145,9 +170,9 @@ def measure_input(options: argparse.Namespace, name: str, writes: Iterator[bytes
             for _ in range(turns):
                 turn = list(itertools.islice(writes, per_turn))
                 size += sum(map(len, turn))
-                for side, node in enumerate(nodes):
+                for side, sink in enumerate(sinks):
                     list(pool.map(partial(send, side, turn), range(CONNECTIONS)))
-                    wait_until_delivered(node, "subscription_queue_bytes")
+                    sink.wait()
             durable, plain = (cpu_seconds(node) - start for node, start in zip(nodes, before, strict=True))
             return durable * 1e9 / size, plain * 1e9 / size
 
@@ -173,6 +198,7 @@ class Drain:
     """One case. Its link is down while nothing listens on `relay_port`."""
 
     node: Node
+    sink: Destination
     relay_port: int
     bits_per_second: int
     lines_per_write: int
@@ -185,32 +211,35 @@ class Drain:
         while size * 8 < DRAIN_SECONDS * self.bits_per_second:
             body = next(writes)
             store(client, body, {})
-            size += len(compressor.compress(body.replace(b"\n", b"000000000\n")))
+            self.sink.expect(len(text := as_forwarded(body)))
+            size += len(compressor.compress(text))
         return (size + len(compressor.flush())) * 8 / self.bits_per_second
 
-    def run(self, destination_port: int, needed_seconds: float) -> None:
+    def run(self, needed_seconds: float) -> None:
         with ShapedLink() as link:
             link.shape(self.bits_per_second, ROUND_TRIP_SECONDS)
-            link.relay(("127.0.0.1", self.relay_port), ("127.0.0.1", destination_port), Side.FAR)
+            link.relay(("127.0.0.1", self.relay_port), ("127.0.0.1", self.sink.server_port), Side.FAR)
             start = time.monotonic()
-            wait_until_delivered(self.node, "subscription_backlog_points")
+            self.sink.wait()
+            # The link must also carry the last response.
+            wait_until("the drain ends", lambda: not self.node.metric("subscription_backlog_points"), 0.05)
             self.rounds.append((time.monotonic() - start, needed_seconds))
 
 
 def measure_drain(options: argparse.Namespace) -> None:
     cases = list(itertools.product([256_000, 2_000_000], [1, 8], [30, 5000]))
     with ExitStack() as stack:
-        sink, pool = stack.enter_context(destination()), stack.enter_context(ThreadPoolExecutor(len(cases)))
-        drains = []
+        pool, drains = stack.enter_context(ThreadPoolExecutor(len(cases))), []
         for number, (bits_per_second, cores, lines_per_write) in enumerate(cases):
             port = options.port + 10 * number
             node = stack.enter_context(forwarding(options.binary, port, cores, port + 5, "DURABLE"))
-            drains.append(Drain(node, port + 5, bits_per_second, lines_per_write))
+            sink = stack.enter_context(destination())
+            drains.append(Drain(node, sink, port + 5, bits_per_second, lines_per_write))
         writes = [bodies(tsbs_line, drain.lines_per_write) for drain in drains]
         for number in range(ROUNDS):
             log(f"round {number + 1} of the drains")
             needed = list(pool.map(Drain.fill, drains, writes))
-            list(pool.map(Drain.run, drains, itertools.repeat(sink), needed))
+            list(pool.map(Drain.run, drains, needed))
     for drain in drains:
         cores_name = "1 core" if drain.node.cores == 1 else f"{drain.node.cores} cores"
         rate = f"{drain.bits_per_second // 1000} kbit/s"
