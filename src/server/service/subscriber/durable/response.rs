@@ -30,7 +30,11 @@ pub(super) fn interpret(response: &Response<Bytes>) -> (Outcome, String) {
     let description = match message {
         _ if is_html => format!("{status}: an HTML page"),
         "" => status.to_string(),
-        _ => format!("{status}: {message}"),
+        // InfluxDB 3 gives the reasons beside the message.
+        _ => match json_string(&body, "error_message") {
+            Some(reason) => format!("{status}: {message}: {reason}"),
+            None => format!("{status}: {message}"),
+        },
     };
     (outcome, description)
 }
