@@ -2,7 +2,7 @@
 //!
 //! A core has a *window* of unanswered small requests for each peer. While it has room, a delivery is sent at
 //! once. Otherwise the delivery joins the peer's next request, which leaves when the window has room, when it
-//! is full, or after the peer's usual response time.
+//! is full, or after a small part of the peer's usual response time.
 //!
 //! - Batches are never merged. Each keeps its version, span, epoch and result.
 //! - A task of its own sends a shared request, so no delivery depends on another one being polled.
@@ -31,9 +31,11 @@ const WINDOWS_TOTAL: usize = 16;
 /// From this uncompressed size on, the cost of an RPC is small beside that of its rows.
 const FULL_REQUEST_BYTES: usize = 64 << 10;
 
-/// The bounds of the wait for room in a window. The lower one applies to a peer whose recent responses were
-/// quick because they needed no sync. The upper one is half the shortest delay before a hint.
-const WAIT_MIN: Duration = Duration::from_millis(5);
+/// A request waits for the peer's usual response time divided by this, which also bounds the throughput that
+/// clients can lose. Waiting for the response itself would make each write span two of the peer's commits.
+const WAITS_PER_REPLY: u64 = 16;
+
+/// Half the shortest delay before a hint.
 const WAIT_MAX: Duration = Duration::from_millis(25);
 
 type Results = Result<Vec<ReplicaWriteResult>, PlainError>;
@@ -52,7 +54,7 @@ pub(super) struct Request<F> {
 
 /// The requests of one core, by peer.
 #[derive(Default)]
-pub(crate) struct Outbox(RefCell<BTreeMap<NodeId, Rc<PeerQueue>>>);
+pub(crate) struct Combiner(RefCell<BTreeMap<NodeId, Rc<PeerQueue>>>);
 
 #[derive(Default)]
 struct PeerQueue {
@@ -78,7 +80,7 @@ struct SharedRequest {
 /// A place in a peer's window.
 struct Slot<'a>(&'a PeerQueue);
 
-impl Outbox {
+impl Combiner {
     pub(super) fn forget_removed_nodes(&self, meta: &ClusterMeta) {
         let mut queues = self.0.borrow_mut();
         if queues.len() >= meta.nodes.len() {
@@ -95,7 +97,7 @@ impl<F: Fn(&mut Vec<u8>)> Request<F> {
     /// Sends the batches with those of other writes if the peer's window is full. Returns `None` if the
     /// caller must [send them alone](Self::send_alone). They are sent even if this future is dropped.
     pub(super) async fn try_share(&self, peers: &PeerContext) -> Option<Results> {
-        let (queue, window) = (peers.outbox.queue(self.node), (WINDOWS_TOTAL / self.peer_count).max(1));
+        let (queue, window) = (peers.combiner.queue(self.node), (WINDOWS_TOTAL / self.peer_count).max(1));
         let must_wait = queue.next.borrow().is_some() || queue.unanswered.get() >= window;
         if !must_wait || !self.is_small() || queue.is_rejecting.get() {
             return None;
@@ -121,7 +123,7 @@ impl<F: Fn(&mut Vec<u8>)> Request<F> {
 
     /// Sends the batches now, and returns one result for each.
     pub(super) async fn send_alone(&self, peers: &PeerContext) -> Results {
-        let (queue, mut body) = (peers.outbox.queue(self.node), Vec::new());
+        let (queue, mut body) = (peers.combiner.queue(self.node), Vec::new());
         (self.encode)(&mut body);
         let _slot = self.is_small().then(|| Slot::take(&queue));
         let response = peers.nodes.call(self.node, RpcMethod::Write, body, peers.write_timeout).await;
@@ -141,7 +143,7 @@ fn start_shared_request(
     window: usize,
 ) -> Rc<SharedRequest> {
     let wait = match peers.nodes.state(node) {
-        NodeState::Up { reply_ns } => Duration::from_nanos(reply_ns).clamp(WAIT_MIN, WAIT_MAX),
+        NodeState::Up { reply_ns } => Duration::from_nanos(reply_ns / WAITS_PER_REPLY).min(WAIT_MAX),
         _ => WAIT_MAX,
     };
     let (nodes, runtime, timeout) = (Rc::clone(&peers.nodes), peers.runtime.clone(), peers.write_timeout);
