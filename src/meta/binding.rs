@@ -52,10 +52,6 @@ fn exists(meta: &ClusterMeta, id: u64) -> bool {
 }
 
 impl BoundCommand {
-    pub(crate) fn unbound(&self) -> &Command {
-        &self.0
-    }
-
     pub(crate) fn feature_level(&self) -> u32 {
         self.0.feature_level()
     }

@@ -59,3 +59,44 @@ fn concurrent_revocations_both_take_effect() {
         assert_eq!(cells(&second, "SHOW GRANTS FOR guest").await, "db NO PRIVILEGES");
     });
 }
+
+/// Abandons `first` while all disks are stalled, and runs `second`, which changes nothing yet, on the last of
+/// `nodes`. Then checks that the result of `listing` contains `expected`.
+fn check_order(nodes: usize, [first, second, listing, expected]: [&'static str; 4]) {
+    simulate_cluster(async move |world| {
+        let runtime = world.simulation.runtime();
+        for index in 0..nodes {
+            world.start(index, 2).await.expect("failed to start the node");
+        }
+        let (one, other) = (node(&world, 0), node(&world, nodes - 1));
+        cells(&one, &format!("CREATE DATABASE db; {CREATE_USER}")).await;
+        runtime.sleep(Duration::from_secs(10)).await;
+        (0..nodes).for_each(|index| world.disk(index).pause());
+        assert!(runtime.timeout(Duration::from_millis(200), one.query(0, first)).await.is_none(), "{first}");
+        let resume = async {
+            runtime.sleep(Duration::from_millis(if nodes == 1 { 3_000 } else { 300 })).await;
+            (0..nodes).for_each(|index| world.disk(index).resume());
+        };
+        zip(cells(&other, second), resume).await;
+        runtime.sleep(Duration::from_secs(5)).await;
+        let listed = cells(&one, listing).await;
+        assert!(listed.contains(expected), "{second} on {nodes} nodes: {listed}");
+    });
+}
+
+#[test]
+fn statement_is_not_overtaken_by_the_one_that_it_undoes() {
+    for case in [
+        [
+            "ALTER RETENTION POLICY autogen ON db DURATION 30d",
+            "ALTER RETENTION POLICY autogen ON db DURATION INF",
+            "SHOW RETENTION POLICIES ON db",
+            "autogen 0s",
+        ],
+        ["ALTER DATABASE db RENAME TO other", "CREATE DATABASE db", "SHOW DATABASES", "db"],
+        ["GRANT ALL ON db TO guest", "REVOKE ALL ON db FROM guest", "SHOW GRANTS FOR guest", "NO PRIVILEGES"],
+    ] {
+        check_order(1, case);
+        check_order(3, case);
+    }
+}

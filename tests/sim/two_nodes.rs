@@ -159,6 +159,22 @@ fn survivor_fails_at_once_only_what_needs_the_voter() {
     });
 }
 
+#[test]
+fn survivor_waits_for_the_voter_only_until_it_lacks_the_lease() {
+    simulate_cluster(async |world| {
+        start_pair(&world, 2).await;
+        world.kill(0, false);
+        for case in ["early in the outage", "after a restart"] {
+            let (survivor, lines) = (node(&world, 1), format!("m v=2i {}\nm v=3i 3", 9 * WEEK));
+            let created = cells(&survivor, "CREATE DATABASE db");
+            let ((status, seconds), _) = zip(write(&world, 1, One, &lines), created).await;
+            assert!(status == 503 && seconds < 8, "{case}: {status} after {seconds} s");
+            world.kill(1, false);
+            start(&world, 1).await;
+        }
+    });
+}
+
 /// Writes floats through node 0 and strings through node 1 during a partition, the latter also over a float.
 /// The voter becomes the authority of both groups.
 async fn choose_different_types(world: &World, loses_hints: bool) {

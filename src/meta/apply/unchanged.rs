@@ -4,9 +4,9 @@ use super::apply;
 use crate::{ClusterMeta, Command, MetaError, Outcome};
 
 /// Returns the outcome that `command` has in `meta`, or `None` if it must be logged. The result stands only
-/// if `meta` has every command that was committed before the statement began.
+/// if `meta` has reached a [settled index](crate::raft::MetaStore::settled_index) of the statement.
 pub fn outcome_if_unchanged(meta: &ClusterMeta, command: &Command) -> Option<Result<Outcome, MetaError>> {
-    if command.feature_level() > meta.feature_level || may_take_access_away(command) {
+    if command.feature_level() > meta.feature_level {
         return None;
     }
     let mut next = meta.clone();
@@ -14,22 +14,6 @@ pub fn outcome_if_unchanged(meta: &ClusterMeta, command: &Command) -> Option<Res
     next.index = meta.index;
     // This is cheap, because `Arc` skips the contents of shared values that are `Eq`.
     (outcome.is_err() || next == *meta).then_some(outcome)
-}
-
-/// Such a command must follow an earlier one that has timed out but may still commit. Only the log orders
-/// them. A grant counts, because it replaces a wider one.
-fn may_take_access_away(command: &Command) -> bool {
-    match command {
-        Command::Bound { command, .. } => may_take_access_away(command.unbound()),
-        Command::DropUser { .. }
-        | Command::DropToken { .. }
-        | Command::SetPassword { .. }
-        | Command::SetAdmin { .. }
-        | Command::SetAppend { .. }
-        | Command::SetPrivilege { .. }
-        | Command::RevokePrivilege { .. } => true,
-        _ => false,
-    }
 }
 
 #[cfg(test)]
@@ -56,12 +40,12 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_and_commands_about_access_are_logged() {
+    fn only_changes_are_logged() {
         let (db, user) = (|| "db".to_owned(), || "u".to_owned());
         let create = |name: &str, spec| Command::CreateDatabase { name: name.into(), spec, autocreate: true };
         let spec = RetentionPolicySpec { name: "p".to_owned(), ..Default::default() };
         let change = RetentionPolicyChange { replica_n: Some(3), ..Default::default() };
-        let (once, never, always) = ([true, false], [false; 2], [true; 2]);
+        let (once, never) = ([true, false], [false; 2]);
         check(create("db", None), never);
         check(create("db", Some(spec.clone())), never);
         check(create("new", Some(spec.clone())), once);
@@ -72,9 +56,8 @@ mod tests {
             once,
         );
         check(Command::DropContinuousQuery { database: db(), name: "q".to_owned() }, never);
-        check(Command::SetPrivilege { user: user(), database: db(), privilege: Privilege::Read }, always);
-        check(Command::RevokePrivilege { user: user(), database: db(), privilege: Privilege::Read }, always);
-        check(Command::SetAdmin { user: user(), admin: false }, always);
-        check(Command::DropUser { name: user() }, always);
+        check(Command::SetPrivilege { user: user(), database: db(), privilege: Privilege::Read }, once);
+        check(Command::SetAdmin { user: user(), admin: false }, never);
+        check(Command::DropUser { name: user() }, once);
     }
 }

@@ -15,6 +15,7 @@ mod proposals;
 mod reads;
 mod recovery;
 mod rollback;
+mod settle;
 mod slow_disk;
 mod snapshot_transfer;
 pub(crate) mod state_machine;
@@ -364,6 +365,9 @@ impl MetaStore {
                 let Ok(last_applied) = binary::decode_prefix(&body) else { return Vec::new() };
                 let status = self.request(|reply| Input::Survey { last_applied, reply }).await;
                 status.map_or(Vec::new(), |status| binary::encode(&status))
+            }
+            RaftRpc::ReadIndex if body == settle::SETTLE_REQUEST => {
+                self.serve_settled_index().await.unwrap_or_default()
             }
             RaftRpc::ReadIndex => {
                 self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))

@@ -47,6 +47,15 @@ impl Proposals {
         self.pending.is_empty()
     }
 
+    pub(crate) fn last_sequence(&self) -> u64 {
+        self.last_sequence
+    }
+
+    /// Returns whether all proposals up to `sequence` have a result or have timed out.
+    pub(crate) fn have_ended(&self, sequence: u64) -> bool {
+        self.pending.range(..=sequence).next().is_none()
+    }
+
     pub(crate) fn add(&mut self, command: Command, reply: flume::Sender<ProposalResult>, now_ns: u64) {
         self.insert(PendingProposal { command, reply, since_ns: now_ns, last_sent: None });
     }

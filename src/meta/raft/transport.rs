@@ -41,7 +41,8 @@ pub enum RaftRpc {
     Messages,
     /// Forwards a proposal to the leader. The empty response confirms delivery.
     Propose,
-    /// Requests the leader's read index. The response is empty if the node cannot provide one.
+    /// Requests the leader's read index, or its settled index if the body is the byte 1. The response is
+    /// empty if the node cannot provide one.
     ReadIndex,
     /// Requests a metadata lease.
     Lease,

@@ -335,12 +335,13 @@ impl Cores {
         self.leader().await == Some(NodeId(self.node()))
     }
 
-    /// Waits until this node has applied every command that was committed before the call.
+    /// Waits until this node has applied every command that it had proposed, or that the leader had
+    /// received, before the call. None of them can then overtake a statement that skips the log.
     pub(crate) async fn require_current_meta(&self) -> Result<(), MetaError> {
-        if self.view().current().nodes.len() < 2 || self.execute(0, CoreRequest::CatchUp).await.is_ok() {
+        if self.execute(0, CoreRequest::Settle).await.is_ok() {
             return Ok(());
         }
-        // This command has no effect in any release. It waits for a leader, and fails like any proposal.
+        // This command has no effect in any release. It follows the others in the log, or fails.
         self.propose_alone(Command::RaiseFeatureLevel { level: 0 }).await.map(drop)
     }
 

@@ -89,6 +89,8 @@ pub enum CoreRequest {
     ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Like `CatchUp`, and also waits for the commands that are in flight. Core 0 only.
+    Settle,
     /// Waits briefly until the reachable nodes have applied this metadata index. Core 0 only.
     WaitApplied(u64),
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
@@ -391,6 +393,7 @@ impl CoreRequest {
             | Self::ShardLoad(_)
             | Self::ShardActivity(_)
             | Self::CatchUp
+            | Self::Settle
             | Self::WaitApplied(_)
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)

@@ -64,7 +64,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        // The statement has caught up with the leader.
+        // The statement has waited for the commands in flight (`require_current_meta`).
         let meta = self.meta();
         let Some(outcome) = outcome_if_unchanged(&meta, &command) else {
             drop(meta);

@@ -17,6 +17,7 @@ use super::replicas::LocalReplica;
 use super::series_gate::SeriesGate;
 use super::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::Nodes;
+use crate::cluster::health::majority::unless_voter_is_lost;
 use crate::cluster::placement::width;
 use crate::cluster::replication::field_types;
 use crate::cores::destination::Destination;
@@ -66,9 +67,10 @@ impl LocalReplica for LocalCores {
             let time = rfc3339(group.timestamp);
             MetaError::Unavailable(format!("failed to create the shard group for {time}: {reason}"))
         };
+        let no_majority = || unavailable("this node cannot reach a majority of the voters");
         // The other points of the write wait for this, and clients give up before a proposal times out.
         if self.cores.renewals_failing_for() > PROPOSAL_TIMEOUT {
-            return Err(unavailable("this node cannot reach a majority of the voters"));
+            return Err(no_majority());
         }
         let shards_per_node = match self.shards_per_node {
             0 => Box::pin(width::choose(&self.cores, nodes, &group)).await,
@@ -85,7 +87,8 @@ impl LocalReplica for LocalCores {
             shards_per_node,
             unreachable,
         };
-        match self.cores.propose(command).await {
+        let proposal = Box::pin(unless_voter_is_lost(&self.cores, self.cores.propose(command)));
+        match proposal.await.ok_or_else(no_majority)? {
             Err(MetaError::Unavailable(reason)) => Err(unavailable(&reason)),
             outcome => outcome.map(drop),
         }

@@ -31,6 +31,7 @@ use super::message::decode_message;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::recovery::{Status, Survey};
+use super::settle::SettleRequest;
 use super::slow_disk::{ElectionBackoff, LeaderGrace};
 use super::state_machine::{Proposal, StateMachine};
 use super::{MetaUpdate, ProposalResult, RaftRpc, Shared};
@@ -66,6 +67,8 @@ pub(crate) enum Input {
     },
     /// Requests the read index. The sender is dropped if this node cannot provide one.
     ReadIndex(flume::Sender<u64>),
+    /// See [`SettleRequest`]. The sender is dropped if the driver has failed.
+    Settle(flume::Sender<()>),
     RolledBack {
         member: u64,
         reply: flume::Sender<()>,
@@ -116,6 +119,7 @@ pub(crate) struct Driver<D: Disk> {
     transfer_ends: (flume::Sender<Input>, flume::Receiver<Input>),
     proposals: Proposals,
     reads: Reads,
+    settle_requests: Vec<SettleRequest>,
     /// The memory of the snapshots that the library has yet to hand back for installation.
     snapshot_charges: Vec<Reservation>,
     has_logged_oversized_snapshot: bool,
@@ -164,6 +168,7 @@ impl<D: Disk> Driver<D> {
             transfer_ends: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             reads: Reads::default(),
+            settle_requests: Vec::new(),
             snapshot_charges: Vec::new(),
             has_logged_oversized_snapshot: false,
             survey: None,
@@ -209,6 +214,8 @@ impl<D: Disk> Driver<D> {
             self.publish_status();
             let leader_term = self.is_leader().then_some(self.raw_node.raft.term);
             self.reads.reply(leader_term, self.applied, self.state_machine.meta.index);
+            let last_index = self.raw_node.raft.raft_log.last_index();
+            self.settle_requests.retain_mut(|it| it.poll(&self.proposals, last_index, self.applied));
             if let Some(reply) = self.stop_request.take() {
                 let _ = reply.send(self.store.close().await);
                 return;
@@ -290,8 +297,9 @@ impl<D: Disk> Driver<D> {
             }
             Input::OversizedSnapshot { bytes } => self.report_oversized_snapshot(bytes),
             Input::TransferEnded { member, is_delivered } => self.end_transfer(member, is_delivered),
-            Input::ReadIndex(_) if self.has_failed() => {}
+            Input::ReadIndex(_) | Input::Settle(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
+            Input::Settle(reply) => self.settle_requests.push(SettleRequest::new(&self.proposals, reply)),
             Input::RolledBack { member, reply } => {
                 if member == self.shared.member.get() && self.shared.recovery.get().is_none() {
                     self.abstain();

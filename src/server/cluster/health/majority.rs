@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_lite::future::or;
 use tidemark_engine::data::NodeId;
 use tidemark_meta::ClusterMeta;
 
@@ -10,6 +11,9 @@ use crate::cores::{ClusterProgress, Cores};
 
 /// Shorter outages do not count as a lost majority. It spans a reconnection and several elections.
 pub(super) const OUTAGE_MIN_NS: u64 = Duration::from_secs(5).as_nanos() as u64;
+
+/// How often a request that waits for the only voter checks whether that is lost.
+const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cluster with fewer meta nodes has a single voter.
 pub(crate) const REDUNDANT_VOTERS_MIN: usize = 3;
@@ -45,9 +49,30 @@ pub(crate) fn has_one_voter(meta: &ClusterMeta) -> bool {
     meta.nodes.len() > 1 && meta.nodes.iter().filter(|node| node.is_meta).count() < REDUNDANT_VOTERS_MIN
 }
 
-/// Returns whether a node without the lease has lost only the one voter, so that no other is a better choice.
-pub(crate) fn has_lost_only_voter(cores: &Cores) -> bool {
-    has_one_voter(&cores.view().current()) && cores.cluster_progress().unreachable.len() == 1
+/// Returns whether this node lacks the lease because the only voter, and no other node, is unreachable.
+async fn has_lost_only_voter(cores: &Cores) -> bool {
+    if !has_one_voter(&cores.view().current()) || cores.confirm_lease().await {
+        return false;
+    }
+    // A node that has restarted during the outage knows no leader.
+    let leader = cores.leader().await;
+    matches!(cores.cluster_progress().unreachable[..], [(node, _)] if leader.is_none_or(|it| it == node))
+}
+
+/// Runs a `request` that needs a majority. Returns `None`, and cancels it, once the only voter is lost.
+pub(crate) async fn unless_voter_is_lost<T>(cores: &Cores, request: impl Future<Output = T>) -> Option<T> {
+    if has_lost_only_voter(cores).await {
+        return None;
+    }
+    let lost = async {
+        loop {
+            cores.runtime().sleep(VOTER_POLL_INTERVAL).await;
+            if has_lost_only_voter(cores).await {
+                return None;
+            }
+        }
+    };
+    or(async { Some(request.await) }, lost).await
 }
 
 /// Returns the Raft leader, or `None` if this node is not in contact with one.

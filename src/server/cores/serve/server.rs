@@ -211,6 +211,7 @@ impl<D: Disk> Server<D> {
                 CoreReply::ClusterActivity(raft.unwrap_or_default(), copies)
             }
             CoreRequest::CatchUp => CoreReply::Done(self.catch_up().await.ok_or(Error::Cancelled)),
+            CoreRequest::Settle => CoreReply::Done(Box::pin(self.settle()).await.ok_or(Error::Cancelled)),
             CoreRequest::WaitApplied(index) => {
                 self.wait_applied(index).await;
                 CoreReply::Done(Ok(()))
@@ -380,6 +381,15 @@ impl<D: Disk> Server<D> {
             Some(())
         };
         self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await?
+    }
+
+    async fn settle(&self) -> Option<()> {
+        let index = self.meta_store.as_ref()?.settled_index(CATCH_UP_TIMEOUT).await?;
+        self.cores
+            .runtime()
+            .timeout(CATCH_UP_TIMEOUT, self.cores.view().wait_for_index(index))
+            .await
+            .map(drop)
     }
 
     /// Installs newer metadata on all cores. This core goes last, so that once a version is visible here, all

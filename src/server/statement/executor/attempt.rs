@@ -3,6 +3,7 @@
 //! SELECT uses the read path, and also the write path if it has an INTO clause. Other statements go to
 //! [`execute`].
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use super::audit::plainly_created;
 use super::job::{Job, Stage};
 use super::kind::{proposes_command, reads_cluster_state, waits_for_leases};
 use crate::auth::privilege;
-use crate::cluster::health::majority::has_lost_only_voter;
+use crate::cluster::health::majority::unless_voter_is_lost;
 use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
@@ -98,11 +99,6 @@ impl Executor {
         {
             return Ok(());
         }
-        if plainly_created(cores, statement).is_some()
-            && Box::pin(self.confirm_database(statement, sink)).await?
-        {
-            return Ok(());
-        }
         let mut charge = cores.charge();
         charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
         let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
@@ -111,7 +107,9 @@ impl Executor {
             source.keep_replies();
         }
         if proposes_command(statement) {
-            Box::pin(inner.cores.require_current_meta()).await?;
+            if Box::pin(self.settle_or_answer(statement, sink)).await?.is_break() {
+                return Ok(());
+            }
             // The request may have been authorized before this node learned of a revocation.
             let meta = cores.view().current();
             if let Some(caller) = request.caller().filter(|_| meta.nodes.len() > 1) {
@@ -152,21 +150,34 @@ impl Executor {
         }
     }
 
-    /// Answers a plain `CREATE DATABASE` of an existing database like a read, because every agent sends one
-    /// at startup. Returns `false` if the statement must run like any other change.
-    async fn confirm_database(&self, statement: &Statement, sink: &mut dyn ResultSink) -> Result<bool> {
-        let (Statement::CreateDatabase(create), cores) = (statement, &self.0.cores) else { return Ok(false) };
-        // The lease comes first: the metadata then has every acknowledged drop and rename.
-        let has_lease = cores.confirm_lease().await;
-        let may_answer = (has_lease || has_lost_only_voter(cores)) && cores.refuse_if_draining().is_ok();
-        if !may_answer || plainly_created(cores, statement).is_none() {
-            return Ok(false);
+    /// Waits for the commands in flight, so that a change follows them even if it skips the log.
+    ///
+    /// Breaks if it has answered the statement instead. Without the only voter, a plain `CREATE DATABASE` of
+    /// an existing database is a read with a warning, because every agent sends one at startup.
+    async fn settle_or_answer(
+        &self,
+        statement: &Statement,
+        sink: &mut dyn ResultSink,
+    ) -> Result<ControlFlow<()>> {
+        let cores = &self.0.cores;
+        let is_read = || plainly_created(cores, statement).is_some() && cores.refuse_if_draining().is_ok();
+        if let Statement::CreateDatabase(create) = statement
+            && is_read()
+        {
+            if let Some(settled) = unless_voter_is_lost(cores, cores.require_current_meta()).await {
+                settled?;
+                return Ok(ControlFlow::Continue(()));
+            }
+            if is_read() {
+                ddl::warn_of_single_replica(&self.0.environment, &create.name, "", sink).await?;
+                if let Some(warning) = staleness_warning(None, true) {
+                    sink.message("warning", &warning).await?;
+                }
+                return Ok(ControlFlow::Break(()));
+            }
         }
-        ddl::warn_of_single_replica(&self.0.environment, &create.name, "", sink).await?;
-        if let Some(warning) = staleness_warning(None, !has_lease) {
-            sink.message("warning", &warning).await?;
-        }
-        Ok(true)
+        cores.require_current_meta().await?;
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
