@@ -681,6 +681,21 @@ fn type_conflicts_are_dropped_and_reported_at_every_level() {
 }
 
 #[test]
+fn rejected_point_does_not_give_the_authority_its_type() {
+    simulate(metadata_with_serving_owners(&[1, 2]), &[], async |cluster, writer| {
+        let request = request(Consistency::One);
+        cluster.has_lease.set(false);
+        writer.write_lines(&request, b"m v=1 1").await.expect("write failed");
+        for (has_lease, expected) in [(false, None), (true, Some(FieldType::Float))] {
+            cluster.has_lease.set(has_lease);
+            let error = writer.write_lines(&request, b"m v=true 2").await.expect_err("it was written");
+            let registered = cluster.registered_types.borrow().field_type(ShardGroupId(1), b"m", b"v");
+            assert_eq!((error.status(), registered), (400, expected), "{error}");
+        }
+    });
+}
+
+#[test]
 fn type_authority_fails_over_after_a_delay() {
     let report = write_to(
         metadata_with_serving_owners(&[1, 3]),

@@ -77,7 +77,12 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         conflicting: UnknownFields<'_>,
     ) -> Result<(), WriteError> {
         self.wait_for_freed_types(group).await?;
-        for requested in conflicting {
+        // Without the lease, this node may have types that a delete has freed, and must not spread them.
+        if !self.coordinator.local.confirm_lease().await {
+            return Ok(());
+        }
+        // The authority registers what it lacks, so it must not get the types that are to be rejected.
+        for requested in conflicting.map(|it| self.cached_types(group, it)).filter(|it| !it.is_empty()) {
             let authority = self.current(group)?.type_authority;
             // Without a response, this node's types stay in effect.
             let Ok(assigned) = self.call(authority, group, requested).await else { break };
@@ -108,6 +113,16 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
             }
             self.peers.runtime.sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Returns those of `fields` that this core has cached, with their cached types.
+    fn cached_types(&self, group: ShardGroupId, fields: Vec<FieldDefinition>) -> Vec<FieldDefinition> {
+        let Some(types) = self.coordinator.local.field_types() else { return Vec::new() };
+        let cached = |it: FieldDefinition| {
+            let field_type = types.borrow().field_type(group, &it.measurement, &it.field)?;
+            Some(FieldDefinition { field_type, ..it })
+        };
+        fields.into_iter().filter_map(cached).collect()
     }
 
     /// Replaces the types that this core has cached with the `assigned` ones, where they differ.
