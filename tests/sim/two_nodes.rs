@@ -217,8 +217,9 @@ fn both_types_of_a_partition_are_kept_and_one_is_accepted_afterward() {
             assert!(report.repaired == 0 && report.unverified.is_empty(), "{report:?}");
             for _ in 0..2 {
                 for (index, core) in [(1, 0), (1, 1), (0, 0), (0, 1)] {
-                    assert!(accepts(&node(&world, index), core, &in_both_weeks("k v=4.5", 4)).await);
+                    // The string comes first, because a float would make the node ask the authority.
                     assert!(!accepts(&node(&world, index), core, "k v=\"e\" 5").await);
+                    assert!(accepts(&node(&world, index), core, &in_both_weeks("k v=4.5", 4)).await);
                 }
                 world.kill(1, true);
                 start(&world, 1).await;

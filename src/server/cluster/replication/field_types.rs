@@ -210,7 +210,7 @@ fn pending_type_resets<'a>(
 }
 
 /// Returns whether `node` may still have types of these fields that a delete has freed or is freeing.
-fn may_have_freed_types(
+pub(super) fn may_have_freed_types(
     meta: &ClusterMeta,
     node: NodeId,
     group: ShardGroupId,

@@ -9,4 +9,5 @@ pub mod remote_write;
 pub(crate) mod split;
 pub(crate) mod status;
 pub(crate) mod tracker;
+pub(crate) mod type_agreement;
 pub(crate) mod type_recheck;

@@ -35,6 +35,7 @@ use super::node_status::ReportCollector;
 use super::statistics::Statistics;
 use super::user_usage::UsageCounters;
 use crate::auth::audit::{AuditLog, Outcome};
+use crate::cluster::replication::type_agreement::agree_on_types;
 use crate::cluster::replication::type_recheck::recheck_types;
 use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
@@ -172,6 +173,10 @@ impl Executor {
         self.0.peers.attach(Rc::clone(&nodes));
         if self.0.cores.this() == 0 {
             self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().close_abandoned());
+            self.0
+                .cores
+                .runtime()
+                .spawn(Priority::Ingest, agree_on_types(self.0.cores.clone(), Rc::clone(&nodes)));
             self.0.cores.runtime().spawn(Priority::Ingest, recheck_types(self.0.cores.clone(), nodes));
         }
     }

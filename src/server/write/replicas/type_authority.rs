@@ -21,6 +21,7 @@ use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::error_text::without_name;
 use crate::cluster::replication::field_types::has_missed_type_reset;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
+use crate::cluster::replication::type_agreement::log_adoption;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
 use crate::write::{Backend, WriteError};
@@ -135,14 +136,7 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         let Some(first) = assigned.first().cloned() else { return Ok(()) };
         let count = assigned.len();
         self.coordinator.local.replace_types(group, assigned).await.map_err(local_error)?;
-        tracing::warn!(
-            shard_group = group.0,
-            measurement = %String::from_utf8_lossy(&first.measurement),
-            field = %String::from_utf8_lossy(&first.field),
-            field_type = ?first.field_type,
-            count,
-            "another node has given a field another type, which this node now accepts instead of its own"
-        );
+        log_adoption(group, &first, count);
         Ok(())
     }
 
