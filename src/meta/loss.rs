@@ -97,6 +97,12 @@ impl Losses {
         visible.count() as u64 + u64::from(self.unlisted_shards > 0)
     }
 
+    /// Like [`count`](Self::count), without the reports of wrong clocks, which are only warnings.
+    pub fn count_critical(&self) -> u64 {
+        let is_warning = |it: &&LossReport| it.cause == LossCause::WrongClock;
+        self.count() - self.reports.iter().filter(is_warning).count() as u64
+    }
+
     /// Returns whether reports of wrong clocks may omit shards, which `unlisted_shards` does not count.
     pub fn may_omit_wrong_clocks(&self) -> bool {
         self.listed_shards(|cause| cause == LossCause::WrongClock) >= WRONG_CLOCK_SHARDS_MAX

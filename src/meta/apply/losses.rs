@@ -149,6 +149,15 @@ mod tests {
     }
 
     #[test]
+    fn wrong_clock_is_not_counted_as_critical() {
+        let mut meta = cluster(3);
+        for (cause, expected) in [(LossCause::WrongClock, (1, 0)), (LossCause::CorruptFile, (2, 1))] {
+            report(&mut meta, NodeId(1), cause, &[ShardId(1)], 5);
+            assert_eq!((meta.losses.count(), meta.losses.count_critical()), expected);
+        }
+    }
+
+    #[test]
     fn lost_data_directory_stays_listed_while_its_node_copies() {
         for earlier_reports in [0, 2_000] {
             let (mut meta, node) = (cluster(3), NodeId(1));

@@ -269,7 +269,7 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     push("rpc_pool_limit_bytes_now", "size limit of requests from other nodes in bytes", &|core| {
         core.rpc_pool_limit
     });
-    push("loss_reports_now", "unacknowledged reports in SHOW LOSS, reported by core 0", &|core| {
+    push("loss_reports_now", "reports in SHOW LOSS other than wrong clocks, reported by core 0", &|core| {
         core.loss_reports
     });
     push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {

@@ -411,7 +411,7 @@ impl<D: Disk> Server<D> {
 
     fn stats(&self) -> CoreStats {
         let mut stats = CoreStats {
-            loss_reports: self.meta_store.as_ref().map_or(0, |meta| meta.current().losses.count()),
+            loss_reports: self.meta_store.as_ref().map_or(0, |meta| meta.current().losses.count_critical()),
             meta_voters: self.meta_store.as_ref().map_or(0, |meta| meta.voters() as u64),
             last_backup_ns: self.cores.view().current().last_backup as u64,
             counters: self.cores.counters().values(),
