@@ -170,6 +170,22 @@ fn survivor_fails_at_once_only_what_needs_the_voter() {
     });
 }
 
+#[test]
+fn survivor_waits_for_the_voter_only_until_it_lacks_the_lease() {
+    simulate_cluster(async |world| {
+        start_pair(&world, 2).await;
+        world.kill(0, false);
+        for case in ["early in the outage", "after a restart"] {
+            let (survivor, lines) = (node(&world, 1), format!("m v=2i {}\nm v=3i 3", 9 * WEEK));
+            let created = cells(&survivor, "CREATE DATABASE db");
+            let ((status, seconds), _) = zip(write(&world, 1, One, &lines), created).await;
+            assert!(status == 503 && seconds < 8, "{case}: {status} after {seconds} s");
+            world.kill(1, false);
+            start(&world, 1).await;
+        }
+    });
+}
+
 /// Writes floats through node 0 and strings through node 1 during a partition, the latter also over a float.
 /// The voter becomes the authority of both groups.
 async fn choose_different_types(world: &World, loses_hints: bool) {
@@ -212,8 +228,9 @@ fn both_types_of_a_partition_are_kept_and_one_is_accepted_afterward() {
             assert!(report.repaired == 0 && report.unverified.is_empty(), "{report:?}");
             for _ in 0..2 {
                 for (index, core) in [(1, 0), (1, 1), (0, 0), (0, 1)] {
-                    assert!(accepts(&node(&world, index), core, &in_both_weeks("k v=4.5", 4)).await);
+                    // The string comes first, because a float would make the node ask the authority.
                     assert!(!accepts(&node(&world, index), core, "k v=\"e\" 5").await);
+                    assert!(accepts(&node(&world, index), core, &in_both_weeks("k v=4.5", 4)).await);
                 }
                 world.kill(1, true);
                 start(&world, 1).await;

@@ -21,6 +21,7 @@ use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::error_text::without_name;
 use crate::cluster::replication::field_types::has_missed_type_reset;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
+use crate::cluster::replication::type_agreement::log_adoption;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
 use crate::write::{Backend, WriteError};
@@ -77,7 +78,12 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         conflicting: UnknownFields<'_>,
     ) -> Result<(), WriteError> {
         self.wait_for_freed_types(group).await?;
-        for requested in conflicting {
+        // Without the lease, this node may have types that a delete has freed, and must not spread them.
+        if !self.coordinator.local.confirm_lease().await {
+            return Ok(());
+        }
+        // The authority registers what it lacks, so it must not get the types that are to be rejected.
+        for requested in conflicting.map(|it| self.cached_types(group, it)).filter(|it| !it.is_empty()) {
             let authority = self.current(group)?.type_authority;
             // Without a response, this node's types stay in effect.
             let Ok(assigned) = self.call(authority, group, requested).await else { break };
@@ -110,6 +116,16 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         }
     }
 
+    /// Returns those of `fields` that this core has cached, with their cached types.
+    fn cached_types(&self, group: ShardGroupId, fields: Vec<FieldDefinition>) -> Vec<FieldDefinition> {
+        let Some(types) = self.coordinator.local.field_types() else { return Vec::new() };
+        let cached = |it: FieldDefinition| {
+            let field_type = types.borrow().field_type(group, &it.measurement, &it.field)?;
+            Some(FieldDefinition { field_type, ..it })
+        };
+        fields.into_iter().filter_map(cached).collect()
+    }
+
     /// Replaces the types that this core has cached with the `assigned` ones, where they differ.
     async fn adopt(&self, group: ShardGroupId, mut assigned: Vec<FieldDefinition>) -> Result<(), WriteError> {
         let Some(types) = self.coordinator.local.field_types() else { return Ok(()) };
@@ -120,14 +136,7 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         let Some(first) = assigned.first().cloned() else { return Ok(()) };
         let count = assigned.len();
         self.coordinator.local.replace_types(group, assigned).await.map_err(local_error)?;
-        tracing::warn!(
-            shard_group = group.0,
-            measurement = %String::from_utf8_lossy(&first.measurement),
-            field = %String::from_utf8_lossy(&first.field),
-            field_type = ?first.field_type,
-            count,
-            "another node has given a field another type, which this node now accepts instead of its own"
-        );
+        log_adoption(group, &first, count);
         Ok(())
     }
 
