@@ -23,7 +23,16 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from harness import START_SECONDS, Node, is_fully_replicated, log, report, report_ratio, started, wait_until
+from harness import (
+    START_SECONDS,
+    Node,
+    is_fully_replicated,
+    log,
+    report,
+    report_ratio,
+    started,
+    wait_until,
+)
 from shaped_link import ShapedLink, Side
 
 ROUND_TRIP_SECONDS = 0.1

@@ -14,6 +14,7 @@ import math
 import threading
 import time
 from contextlib import suppress
+from typing import Self
 
 # The payload and the headers of a full TCP packet on Ethernet.
 PAYLOAD_BYTES_MAX, HEADER_BYTES = 1448, 52
@@ -43,7 +44,7 @@ class ShapedLink:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
-    def __enter__(self) -> "ShapedLink":
+    def __enter__(self) -> Self:
         self._thread.start()
         return self
 
