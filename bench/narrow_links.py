@@ -115,8 +115,8 @@ def drain(binary: Path, prepared: threading.Barrier, port: int, case: Case) -> D
 def run_round(options: argparse.Namespace) -> list[Drain]:
     prepared = threading.Barrier(len(CASES))
     with ThreadPoolExecutor(len(CASES)) as pool:
-        run = partial(pool.submit, drain, options.binary, prepared)
-        results = [run(options.port + 20 * number, case) for number, case in enumerate(CASES)]
+        run = partial(drain, options.binary, prepared)
+        results = [pool.submit(run, options.port + 20 * number, case) for number, case in enumerate(CASES)]
         for result in results:
             # Releases the other cases if this one fails before the barrier.
             result.add_done_callback(lambda _: prepared.abort())
