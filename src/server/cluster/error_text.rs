@@ -72,14 +72,42 @@ pub(crate) fn dropped_count(body: &[u8]) -> Option<u64> {
     end.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok().filter(|count| *count > 0)
 }
 
-/// Returns a lower bound of the rejected lines, at least 1, if the `message` of a response with this `body`
-/// says that the other lines were stored.
-pub(crate) fn partial_write_count(message: &str, body: &str) -> Option<u64> {
-    let reason = without_v2_prefix(message).strip_prefix("partial write")?;
-    // InfluxDB 3 lists the lines beside the message.
+/// What a server reports about a request of which it has rejected some lines.
+pub(crate) struct PartialWrite {
+    /// A lower bound, at least 1.
+    pub rejected: u64,
+    pub cause: PartialCause,
+}
+
+pub(crate) enum PartialCause {
+    /// InfluxDB 3 has listed the invalid lines. It stores the others in one step.
+    ListedLines,
+    /// A known fault of single lines, which does not affect the others in their shard.
+    InvalidLines,
+    /// Anything else. At its limits on series and tag values, InfluxDB 1 also discards unrelated points.
+    Other,
+}
+
+/// Returns the partial write that the `message` of a response with this `body` reports, if any.
+pub(crate) fn partial_write(message: &str, body: &str) -> Option<PartialWrite> {
+    const LINE_FAULTS: [&str; 6] = [
+        "unable to parse ",
+        "field type conflict",
+        "invalid field name",
+        "invalid tag key",
+        "points beyond retention policy",
+        // InfluxDB 2 continues with "3 points outside retention policy".
+        "dropped ",
+    ];
+    let reason = without_v2_prefix(message).strip_prefix("partial write")?.trim_start_matches([':', ' ']);
     let listed = body.matches(r#""error_message":"#).count() as u64;
-    let quoted = unparsable_line_count(reason.trim_start_matches([':', ' ']));
-    Some(quoted.saturating_add(dropped_count(reason.as_bytes()).unwrap_or(0)).max(listed).max(1))
+    let counted = unparsable_line_count(reason).saturating_add(dropped_count(reason.as_bytes()).unwrap_or(0));
+    let cause = match listed {
+        1.. => PartialCause::ListedLines,
+        0 if LINE_FAULTS.iter().any(|it| reason.starts_with(it)) => PartialCause::InvalidLines,
+        0 => PartialCause::Other,
+    };
+    Some(PartialWrite { rejected: counted.max(listed).max(1), cause })
 }
 
 /// Returns a lower bound of the lines that the `message` of a refused write calls invalid.

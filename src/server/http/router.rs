@@ -19,6 +19,7 @@ use super::v2::{self, BUCKET_PATH, MAPPING_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
+use crate::write::forward_path::DURABLE;
 
 const MISSING_HOST_MESSAGE: &str = "400 Bad Request: missing required Host header";
 
@@ -366,6 +367,10 @@ impl Http {
     fn add_response_headers(&self, head: &Head, reply: &mut Response<ResponseBody>) {
         let headers = reply.headers_mut();
         reply::add_common(headers, &head.request_id);
+        // This tells a durable subscription that a partial write hides no other error, unlike InfluxDB's.
+        if let Some(value) = head.parts.headers.get(DURABLE) {
+            headers.insert(DURABLE, value.clone());
+        }
         if let Some(origin) = head.parts.headers.get(header::ORIGIN) {
             reply::add_cors(headers, origin);
         }

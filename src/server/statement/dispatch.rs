@@ -105,7 +105,7 @@ pub(crate) async fn execute(
             ddl::drop_continuous_query(environment, database, name).await
         }
         Statement::CreateSubscription(create) => subscription::create(environment, create, sink).await,
-        Statement::AlterSubscription(alter) => subscription::alter(environment, alter).await,
+        Statement::AlterSubscription(alter) => subscription::alter(environment, alter, sink).await,
         Statement::DropSubscription { name, database, retention_policy } => {
             let command = Command::DropSubscription {
                 database: database.clone(),

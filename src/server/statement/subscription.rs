@@ -3,7 +3,7 @@
 use tidemark_engine::data::NodeId;
 use tidemark_influxql::ast::{self, AlterSubscription, CreateSubscription};
 use tidemark_influxql::duration::SECOND;
-use tidemark_influxql::redact_destination;
+use tidemark_influxql::{is_public_destination_parameter, redact_destination};
 use tidemark_meta::admin::node_name;
 use tidemark_meta::{ClusterMeta, Command, DurableSubscription, Feature, SubscriptionMode, WriteUrl};
 use tidemark_query::error::{QueryError, Result};
@@ -23,7 +23,8 @@ pub(super) async fn create(
     if is_durable {
         WriteUrl::parse_all(&destinations).map_err(QueryError::statement)?;
         let command = Command::CreateDurableSubscription { database, retention_policy, name, destinations };
-        return create_on_all_nodes(environment, command, sink).await;
+        create_on_all_nodes(environment, command, sink).await?;
+        return warn_of_unknown_parameters(&create.destinations, sink).await;
     }
     if let Some(url) = destinations.iter().find(|url| !is_plain_url(url)) {
         return Err(QueryError::statement(format!("invalid subscription URL: {}", redact_destination(url))));
@@ -34,6 +35,27 @@ pub(super) async fn create(
     };
     let command = Command::CreateSubscription { database, retention_policy, name, mode, destinations };
     ddl::propose(environment, command).await
+}
+
+/// Such a parameter may be a typo, which would send the points elsewhere, or may be meant for a proxy.
+async fn warn_of_unknown_parameters(urls: &[String], sink: &mut dyn ResultSink) -> Result<()> {
+    for (at, url) in urls.iter().enumerate() {
+        let query = url.split_once('?').map_or("", |(_, query)| query);
+        // The warning quotes nothing, because any part of an unknown parameter may be a secret.
+        for (position, parameter) in query.split('&').filter(|it| !it.is_empty()).enumerate() {
+            let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
+            if !is_public_destination_parameter(name) && !["p", "orgID", "no_sync"].contains(&name) {
+                let warning = format!(
+                    "parameter {} of destination {} is unknown, and is passed on; to choose where the \
+                     points go, use db, rp or bucket",
+                    position + 1,
+                    at + 1
+                );
+                sink.message("warning", &warning).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether `url` is an `http`, `https` or `udp` URL with a host and a port.
@@ -75,7 +97,11 @@ async fn create_on_all_nodes(
     Ok(())
 }
 
-pub(super) async fn alter(environment: &impl Environment, alter: &AlterSubscription) -> Result<()> {
+pub(super) async fn alter(
+    environment: &impl Environment,
+    alter: &AlterSubscription,
+    sink: &mut dyn ResultSink,
+) -> Result<()> {
     let AlterSubscription { name, database, retention_policy, destinations } = alter.clone();
     let urls = WriteUrl::parse_all(&destinations).map_err(QueryError::statement)?;
     let meta = environment.meta();
@@ -91,7 +117,8 @@ pub(super) async fn alter(environment: &impl Environment, alter: &AlterSubscript
         )));
     }
     let command = Command::AlterSubscription { database, retention_policy, name, destinations };
-    ddl::propose(environment, command).await
+    ddl::propose(environment, command).await?;
+    warn_of_unknown_parameters(&alter.destinations, sink).await
 }
 
 /// Returns the old and the new position of a destination that `urls` lists elsewhere.

@@ -80,6 +80,13 @@ fn every_endpoint_rejects_only_the_conflicting_points() {
 }
 
 #[test]
+fn server_identifies_itself_to_a_durable_subscription() {
+    let node = node_with(&["m v=1 1"]);
+    let reply = node.client().request("POST", "/write?db=d", &[("X-Tidemark-Durable", "true")], b"m v=1i 2");
+    assert_eq!((reply.status, reply.header("x-tidemark-durable")), (400, Some("true")));
+}
+
+#[test]
 fn requests_shrink_to_a_body_limit_that_only_one_line_exceeds() {
     let center = empty_node("max-body-size = 20000");
     let edge = edge::start(1, "", &[url(&center)]);
@@ -90,6 +97,40 @@ fn requests_shrink_to_a_body_limit_that_only_one_line_exceeds() {
     );
     assert_eq!(drain(&edge), [20_000, 0, 1]);
     assert!(execute(&center, "SELECT count(v) FROM m").contains(",20000]"));
+}
+
+#[test]
+fn oversized_last_line_is_rejected_and_logged_with_its_queue() {
+    let center = empty_node("max-body-size = 20000");
+    let edge = edge::start(1, "", &[url(&center)]);
+    edge::write(&edge, &format!("m v=1 1\nm s=\"{}\" 2", "x".repeat(30_000)));
+    assert_eq!(drain(&edge), [1, 0, 1]);
+    for text in ["subscriber rejected points", "a subscription dropped points"] {
+        wait_until(text, || edge.log().contains(text));
+        let log = edge.log();
+        let line = log.lines().find(|line| line.contains(text)).expect("no log line");
+        assert!(["database=", "autogen", url(&center).as_str()].iter().all(|it| line.contains(it)), "{line}");
+    }
+}
+
+#[test]
+fn catch_all_response_discards_nothing() {
+    let edge = edge::start(1, "", &[local_url(Receiver::start(200).port)]);
+    edge::write(&edge, "m v=1 1");
+    wait_for_error(&edge, "expected 204");
+    assert_eq!(backlog(&edge)[0]["points"], 1);
+}
+
+#[test]
+fn unknown_parameter_causes_a_warning() {
+    let (node, url) = (empty_node(""), local_url(Receiver::start(204).port));
+    let warns = |verb: &str, query: &str, end: &str| {
+        let statement = format!("{verb} SUBSCRIPTION up ON d.autogen DESTINATIONS ALL '{url}?{query}' {end}");
+        execute(&node, &statement).contains("parameter 2 of destination 1 is unknown")
+    };
+    assert!(warns("CREATE", "rp=r&database=typo", "DURABLE"));
+    assert!(warns("ALTER", "rp=r&database=typo", ""));
+    assert!(!warns("ALTER", "rp=r&db=d", ""));
 }
 
 #[test]

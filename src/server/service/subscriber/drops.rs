@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use tidemark_runtime::Priority;
 
+use super::names::Names;
 use crate::cores::Cores;
 use crate::cores::counters::add;
+use crate::cores::outbox::QueueId;
 use crate::cores::service_problems::ServiceProblem;
 
 /// How long the problem stays listed after a drop. The packaged alert for warnings needs 10 minutes.
@@ -48,6 +50,8 @@ impl DropProblem {
 pub(super) struct Drops {
     cores: Cores,
     subscription: String,
+    /// Set for a durable subscription, whose destination may be altered.
+    queue: Option<QueueId>,
     problem: Rc<DropProblem>,
     points: Cell<u64>,
     /// The value of `points` in the last log line.
@@ -59,9 +63,14 @@ pub(super) struct Drops {
 }
 
 impl Drops {
-    pub(super) fn new(cores: Cores, subscription: String, problem: Rc<DropProblem>) -> Self {
+    pub(super) fn new(
+        cores: Cores,
+        subscription: String,
+        queue: Option<QueueId>,
+        problem: Rc<DropProblem>,
+    ) -> Self {
         let (points, logged_points, cause, is_logging) = Default::default();
-        Self { cores, subscription, problem, points, logged_points, cause, is_logging }
+        Self { cores, subscription, queue, problem, points, logged_points, cause, is_logging }
     }
 
     pub(super) fn points(&self) -> u64 {
@@ -92,7 +101,18 @@ impl Drops {
         let points = self.points.get() - self.logged_points.replace(self.points.get());
         if points > 0 {
             let cause = self.cause.borrow();
-            tracing::warn!(name = self.subscription, points, cause = *cause, "a subscription dropped points");
+            let meta = self.cores.view().current();
+            let names =
+                self.queue.and_then(|id| Names::of_durable(&meta, id.subscription, id.destination as usize));
+            tracing::warn!(
+                name = self.subscription,
+                database = names.as_ref().map(|it| it.database.as_str()),
+                retention_policy = names.as_ref().map(|it| it.retention_policy.as_str()),
+                destination = names.as_ref().map(|it| it.destination.as_str()),
+                points,
+                cause = *cause,
+                "a subscription dropped points"
+            );
         }
     }
 }

@@ -11,6 +11,7 @@
 mod destination;
 mod drops;
 pub(crate) mod durable;
+mod names;
 mod schedule;
 mod sender;
 
@@ -133,7 +134,7 @@ impl Subscriber {
             self.create_failures.set(self.create_failures.get() + 1);
         }
         let (entrance, exit) = flume::unbounded();
-        let drops = Rc::new(Drops::new(cores.clone(), name.clone(), Rc::clone(&self.problem)));
+        let drops = Rc::new(Drops::new(cores.clone(), name.clone(), None, Rc::clone(&self.problem)));
         let sender =
             Rc::new(Sender::new(cores.clone(), self.settings.clone(), name.clone(), targets, exit, drops));
         cores.runtime().spawn(Priority::Background, Rc::clone(&sender).run());

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! 1. A write succeeds only once its lines are durable in every queue.
-//! 2. The lines take their place at the moment that orders the write on this node, so a slow write cannot
-//!    land behind its overwrite.
+//! 2. The lines take their place before the write is acknowledged, so they precede those of any write that
+//!    begins after that. The store and the queues may order concurrent writes differently.
 //! 3. Rows that this node does not store are withheld. One of them could set a field's type at the
 //!    destination, which would then reject the valid rows.
 

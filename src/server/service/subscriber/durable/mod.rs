@@ -170,7 +170,12 @@ impl<D: Disk> DurableSubscriptions<D> {
     }
 
     async fn run_worker(self: Rc<Self>, worker: Rc<Worker<D>>) {
-        let drops = Drops::new(self.cores.clone(), worker.name.clone(), Rc::clone(&self.drop_problem));
+        let drops = Drops::new(
+            self.cores.clone(),
+            worker.name.clone(),
+            Some(worker.id),
+            Rc::clone(&self.drop_problem),
+        );
         worker.run(self.settings.clone(), drops).await;
         let (name, points) = (&worker.name, worker.status().points);
         if points > 0 && !self.is_closed.get() {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use crate::cores::Cores;
 use crate::cores::outbox::DeliveryState;
 use crate::cores::service_problems::{RaisedProblem, ServiceProblem};
+use crate::service::subscriber::names::Names;
 
 /// A destination's restart takes less than this.
 const STALLED_AFTER_SECONDS: u64 = 60;
@@ -33,8 +34,7 @@ impl Default for Report {
 pub(super) struct Reporter {
     cores: Cores,
     report: Rc<Report>,
-    /// The names of the subscription and of its destination, without secrets.
-    pub names: (String, String),
+    pub names: Names,
     /// The monotonic time of the first failure since a point was last passed.
     failing_since_ns: Option<u64>,
     stalled: Option<RaisedProblem>,
@@ -61,9 +61,15 @@ impl Reporter {
     }
 
     pub(super) fn passed(&mut self) {
-        let (name, destination) = &self.names;
+        let Names { name, database, retention_policy, destination } = &self.names;
         if self.failing_since_ns.is_some() {
-            tracing::info!(name, destination, "subscriber is accepting points again");
+            tracing::info!(
+                name,
+                database,
+                retention_policy,
+                destination,
+                "subscriber is accepting points again"
+            );
         }
         self.idle();
         self.sending();
@@ -71,18 +77,34 @@ impl Reporter {
 
     /// Logs the destination's reason. The queue counts the points.
     pub(super) fn rejected(&mut self, error: &str) {
-        let ((name, destination), now_ns) = (&self.names, self.cores.runtime().monotonic_ns());
+        let Names { name, database, retention_policy, destination } = &self.names;
+        let now_ns = self.cores.runtime().monotonic_ns();
         self.report.failures.update(|failures| failures + 1);
         if now_ns >= self.next_rejection_log_ns {
             self.next_rejection_log_ns = now_ns + REJECTION_LOG_INTERVAL_NS;
-            tracing::warn!(name, destination, error, "subscriber rejected points");
+            tracing::warn!(
+                name,
+                database,
+                retention_policy,
+                destination,
+                error,
+                "subscriber rejected points"
+            );
         }
     }
 
     pub(super) fn retrying(&mut self, error: String) {
-        let ((name, destination), now_ns) = (&self.names, self.cores.runtime().monotonic_ns());
+        let Names { name, database, retention_policy, destination } = &self.names;
+        let now_ns = self.cores.runtime().monotonic_ns();
         let since_ns = *self.failing_since_ns.get_or_insert_with(|| {
-            tracing::warn!(name, destination, error, "failed to send points to subscriber; they stay queued");
+            tracing::warn!(
+                name,
+                database,
+                retention_policy,
+                destination,
+                error,
+                "failed to send points to subscriber; they stay queued"
+            );
             now_ns
         });
         if self.stalled.is_none() && now_ns - since_ns >= STALLED_AFTER_SECONDS * 1_000_000_000 {

@@ -23,6 +23,10 @@ const FINAL_BLOCK: [u8; 2] = [3, 0];
 /// The text that is compressed without yielding. It takes up to half a millisecond.
 const STEP_BYTES: usize = 32 << 10;
 
+/// InfluxDB's shard groups last at least an hour, and start at multiples of their duration. An aligned
+/// quarter of an hour lies within one group also if that duration is, say, 90 minutes.
+const SHARD_WINDOW_NS: i64 = 15 * 60 * 1_000_000_000;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effort {
     /// Deflated chunks are sent as they are.
@@ -62,6 +66,40 @@ pub(super) async fn gzip_lines<'a>(
         }
     }
     Ok(member.finish())
+}
+
+/// Returns whether the timestamps of `lines`, counted as for [`gzip_lines`], lie within one shard group.
+pub(super) async fn is_one_shard_group<'a>(
+    chunks: impl Iterator<Item = &'a Chunk>,
+    lines: Range<u64>,
+) -> bool {
+    let (mut window, budget, mut first) = (None, YieldBudget::new(), 0);
+    for chunk in chunks {
+        let points = u64::from(chunk.points);
+        let wanted = lines.start.saturating_sub(first)..lines.end.saturating_sub(first).min(points);
+        first += points;
+        if wanted.is_empty() {
+            continue;
+        }
+        let Ok(text) = chunk.text.inflate() else { return false };
+        let mut rest = cut(&text, wanted, points);
+        while !rest.is_empty() {
+            let Some(end) = find_complete_line_end(rest) else { return false };
+            let Some(this) = timestamp(&rest[..end]).map(|it| it.div_euclid(SHARD_WINDOW_NS)) else {
+                return false;
+            };
+            if *window.get_or_insert(this) != this {
+                return false;
+            }
+            rest = &rest[end + 1..];
+            budget.consume(2 * end as u64).await;
+        }
+    }
+    true
+}
+
+fn timestamp(line: &[u8]) -> Option<i64> {
+    std::str::from_utf8(line.rsplit(|byte| *byte == b' ').next()?).ok()?.parse().ok()
 }
 
 /// Returns some of the `count` lines of `text`.
@@ -170,6 +208,14 @@ mod tests {
             decoder.read_to_string(&mut text).expect("invalid gzip");
             prop_assert!(text == String::from_iter(lines.map(line)) && decoder.into_inner().is_empty());
         }
+    }
+
+    #[test]
+    fn lines_are_in_one_shard_group_only_within_an_aligned_window() {
+        let start = SHARD_WINDOW_NS as u64 - 3000;
+        let chunks = [chunk(start..start + 2990), chunk(start + 2990..start + 3010)];
+        let check = |lines| block_on(is_one_shard_group(chunks.iter(), lines));
+        assert_eq!([0..3000, 3000..3010, 0..3001, 2999..3001].map(check), [true, true, false, false]);
     }
 
     #[test]

@@ -1,13 +1,18 @@
-//! Interprets a destination's response. Only 400, 413 and 422 say anything about the lines of a request.
+//! Interprets a destination's response. It counts as evidence only for what it proves.
+//!
+//! - Only 204 proves that all lines are stored. A proxy or a captive portal responds with 200 to anything.
+//! - Only 400, 413 and 422 say anything against the lines of a request.
+//! - A partial write proves that the other lines are stored only if the server is known to mean that.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, RETRY_AFTER};
 
 use super::delivery::Outcome;
-use crate::cluster::error_text::{invalid_line_count, partial_write_count};
+use crate::cluster::error_text::{PartialCause, PartialWrite, invalid_line_count, partial_write};
+use crate::write::forward_path::DURABLE;
 
 /// Returns the outcome of a request, and a description of the response, which may be long and hold secrets.
 pub(super) fn interpret(response: &Response<Bytes>) -> (Outcome, String) {
@@ -18,10 +23,9 @@ pub(super) fn interpret(response: &Response<Bytes>) -> (Outcome, String) {
     let message = message.as_deref().unwrap_or(&body).trim();
     let retry_after = Duration::from_secs(header(RETRY_AFTER).and_then(|it| it.parse().ok()).unwrap_or(0));
     let outcome = match status.as_u16() {
-        // A captive portal or a web interface responds with a page to any request.
-        200..=299 if status == 204 || !is_html => Outcome::Delivered { rejected: 0 },
-        400 | 422 => match partial_write_count(message, &body) {
-            Some(rejected) => Outcome::Delivered { rejected },
+        204 => Outcome::Delivered { rejected: 0 },
+        400 | 422 => match partial_write(message, &body) {
+            Some(partial) => interpret_partial_write(partial, response.headers()),
             None => Outcome::Refused { invalid: invalid_line_count(message) },
         },
         413 => Outcome::TooLarge,
@@ -36,7 +40,23 @@ pub(super) fn interpret(response: &Response<Bytes>) -> (Outcome, String) {
             None => format!("{status}: {message}"),
         },
     };
-    (outcome, description)
+    match status.is_success() && status != 204 {
+        true => (outcome, format!("expected 204, but got {description}")),
+        false => (outcome, description),
+    }
+}
+
+fn interpret_partial_write(PartialWrite { rejected, cause }: PartialWrite, headers: &HeaderMap) -> Outcome {
+    // A shard group of InfluxDB Enterprise has several shards.
+    let has_one_shard_per_group = headers.get("x-influxdb-build").is_some_and(|build| build == "OSS");
+    match cause {
+        // Tidemark repeats this header. It reports a partial write only if no shard has failed.
+        _ if headers.contains_key(DURABLE) => Outcome::Delivered { rejected },
+        PartialCause::ListedLines => Outcome::Delivered { rejected },
+        PartialCause::InvalidLines if has_one_shard_per_group => Outcome::PartialInShard { rejected },
+        PartialCause::InvalidLines => Outcome::Refused { invalid: rejected },
+        PartialCause::Other => Outcome::Refused { invalid: 0 },
+    }
 }
 
 /// Returns the string at the first `key` of a JSON text, or its start if the text has been cut.
@@ -53,10 +73,12 @@ fn json_string(json: &str, key: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Delivered, Failed, Refused, TooLarge};
+    use super::Outcome::{Delivered, Failed, PartialInShard, Refused, TooLarge};
     use super::*;
 
     const RETRY: Outcome = Failed { retry_after: Duration::ZERO };
+    const TIDEMARK: &[(&str, &str)] = &[("x-influxdb-build", "OSS"), (DURABLE, "true")];
+    const INFLUXDB: &[(&str, &str)] = &[("x-influxdb-build", "OSS")];
 
     fn respond(status: u16, headers: &[(&str, &str)], body: &str) -> (Outcome, String) {
         let builder = Response::builder().status(status);
@@ -67,10 +89,9 @@ mod tests {
     #[test]
     fn only_evidence_about_lines_rejects_them() {
         let check =
-            |status, body: &str, expected| assert_eq!(respond(status, &[], body).0, expected, "{body}");
+            |status, body: &str, expected| assert_eq!(respond(status, TIDEMARK, body).0, expected, "{body}");
         let v1 = |status, text: &str, expected| check(status, &format!(r#"{{"error":"{text}"}}"#), expected);
         check(204, "", Delivered { rejected: 0 });
-        check(200, "ok", Delivered { rejected: 0 });
         v1(400, "partial write: points beyond retention policy dropped=3", Delivered { rejected: 3 });
         v1(
             400,
@@ -98,18 +119,47 @@ mod tests {
     }
 
     #[test]
+    fn only_204_proves_delivery() {
+        for (status, body) in [(200, ""), (200, "ok"), (200, r#"{"status":"login required"}"#), (202, "")] {
+            let (outcome, description) = respond(status, &[], body);
+            assert_eq!(outcome, RETRY, "{status} {body}");
+            assert!(description.ends_with(body), "{description}");
+        }
+    }
+
+    #[test]
+    fn partial_write_proves_only_what_its_server_means() {
+        let check = |headers: &[(&str, &str)], reason: &str, expected| {
+            let body = format!(r#"{{"error":"partial write: {reason} dropped=2"}}"#);
+            assert_eq!(respond(400, headers, &body).0, expected, "{headers:?} {reason}");
+        };
+        check(TIDEMARK, "field type conflict", Delivered { rejected: 2 });
+        check(INFLUXDB, "field type conflict", PartialInShard { rejected: 2 });
+        check(&[("x-influxdb-build", "ENT")], "field type conflict", Refused { invalid: 2 });
+        check(&[], "field type conflict", Refused { invalid: 2 });
+        check(INFLUXDB, "max-series-per-database limit exceeded: (1000)", Refused { invalid: 0 });
+        check(INFLUXDB, "max-values-per-tag limit exceeded (9/9)", Refused { invalid: 0 });
+        check(INFLUXDB, "an unknown reason", Refused { invalid: 0 });
+        let v3 = r#"{"error":"partial write of line protocol occurred","data":[{"error_message":"a"}]}"#;
+        assert_eq!(respond(400, &[], v3).0, Delivered { rejected: 1 });
+    }
+
+    #[test]
     fn partial_write_is_recognized_wherever_it_is_cut() {
         let start = r#"{"error":"partial write: "#;
         let body = format!(r#"{start}unable to parse 'm s=\"\u003c\ud83d\ude00\\\"': x dropped=0"}}"#);
         for end in start.len()..=body.len() {
-            assert_eq!(respond(400, &[], &body[..end]).0, Delivered { rejected: 1 }, "{}", &body[..end]);
+            assert_eq!(respond(400, TIDEMARK, &body[..end]).0, Delivered { rejected: 1 }, "{}", &body[..end]);
         }
     }
 
     #[test]
     fn headers_reveal_a_web_page_and_a_delay() {
         let html = [("content-type", "Text/HTML; charset=utf-8")];
-        assert_eq!(respond(200, &html, "<p>Log in"), (RETRY, "200 OK: an HTML page".to_owned()));
+        assert_eq!(
+            respond(200, &html, "<p>Log in"),
+            (RETRY, "expected 204, but got 200 OK: an HTML page".to_owned())
+        );
         assert_eq!(respond(204, &html, "").0, Delivered { rejected: 0 });
         let delay = |value| respond(503, &[("retry-after", value)], "").0;
         assert_eq!(delay("7"), Failed { retry_after: Duration::from_secs(7) });

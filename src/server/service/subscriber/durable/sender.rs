@@ -18,11 +18,12 @@ use super::delivery::{Delivery, Outcome, Request, Step};
 use super::queue::{Queue, Queued};
 pub(super) use super::report::Report;
 use super::report::Reporter;
-use super::request_body::{Effort, gzip_lines};
+use super::request_body::{Effort, gzip_lines, is_one_shard_group};
 use super::response::interpret;
 use crate::cores::Cores;
 use crate::cores::outbox::Chunk;
 use crate::service::subscriber::Settings;
+use crate::service::subscriber::names::Names;
 use crate::write::forward_path::ForwardPath;
 
 /// While a sender keeps up, it reads its queue this often, so that small writes share a request.
@@ -58,12 +59,12 @@ pub(super) async fn run<D: Disk>(
         };
         let sending = async {
             match &current {
-                Some((name, Ok(endpoint))) => {
-                    reporter.names = (name.clone(), endpoint.url.host_header());
+                Some((names, Ok(endpoint))) => {
+                    reporter.names = names.clone();
                     Sender::new(&cores, &settings, &queue, endpoint, &mut reporter).run().await;
                 }
-                Some((name, Err(error))) => {
-                    reporter.names = (name.clone(), String::new());
+                Some((names, Err(error))) => {
+                    reporter.names = names.clone();
                     reporter.retrying(error.to_string());
                 }
                 None => {}
@@ -74,16 +75,16 @@ pub(super) async fn run<D: Disk>(
     }
 }
 
-/// Returns the name of a subscription and one of its destinations, unless it has been dropped.
+/// Returns the names of a subscription and one of its destinations, unless it has been dropped.
 fn find_endpoint(
     meta: &ClusterMeta,
     id: SubscriptionId,
     destination: usize,
-) -> Option<(String, Result<Endpoint, PlainError>)> {
+) -> Option<(Names, Result<Endpoint, PlainError>)> {
     let (database, policy, subscription) = meta.durable_subscriptions().find(|(_, _, it)| it.id == id)?;
     let endpoint = WriteUrl::parse(subscription.destinations.get(destination)?)
         .map(|url| Endpoint { target: url.target(&database.name, &policy.name), url });
-    Some((subscription.name.clone(), endpoint))
+    Some((Names::of_durable(meta, id, destination)?, endpoint))
 }
 
 /// How a request has ended.
@@ -192,7 +193,10 @@ impl<'a, D: Disk> Sender<'a, D> {
                 Request::Lines { lines, .. } => {
                     self.send(run.iter().map(|it| &it.chunk), lines.start - first..lines.end - first).await
                 }
-                Request::Witness { turn } => self.send_witness(*turn, &refusal).await,
+                Request::Witness { is_too_large: true, .. } if self.later_lines() == 0 => {
+                    self.send([&run[run.len() - 1].chunk].into_iter(), 0..0).await
+                }
+                Request::Witness { turn, .. } => self.send_witness(*turn, &refusal).await,
             };
             match self.delivery.record(&request, attempt.outcome, attempt.elapsed) {
                 Step::Narrow => refusal = attempt.description,
@@ -215,9 +219,14 @@ impl<'a, D: Disk> Sender<'a, D> {
         Duration::ZERO
     }
 
+    /// Returns the number of lines in the queue that follow the next line.
+    fn later_lines(&self) -> u64 {
+        self.queue.end().points.saturating_sub(self.delivery.next_line() + 1)
+    }
+
     /// Sends a line of the newest chunk that follows the next line. Without one, the `refusal` stands.
     async fn send_witness(&mut self, turn: u64, refusal: &str) -> Attempt {
-        let later_lines = self.queue.end().points.saturating_sub(self.delivery.next_line() + 1);
+        let later_lines = self.later_lines();
         let Some(chunk) = self.queue.newest().filter(|chunk| later_lines > 0 && chunk.points > 0) else {
             return Attempt { outcome: Outcome::Refused { invalid: 0 }, ..Attempt::unsent(refusal) };
         };
@@ -231,7 +240,7 @@ impl<'a, D: Disk> Sender<'a, D> {
         let path = ForwardPath::from(chunks.clone().next().map(|it| it.path.clone()).unwrap_or_default());
         let path = path.through(self.cores.view().current().cluster_id);
         let compressing = self.queue.resources().compressor_lock.lock().await;
-        let body = match gzip_lines(chunks, lines, self.effort).await {
+        let body = match gzip_lines(chunks.clone(), lines.clone(), self.effort).await {
             Ok(body) => body,
             Err(error) => return Attempt::unsent(format!("failed to read the queue: {}", error.0)),
         };
@@ -244,10 +253,17 @@ impl<'a, D: Disk> Sender<'a, D> {
         let elapsed = Duration::from_nanos(self.cores.runtime().monotonic_ns() - started_ns);
         let is_slow = elapsed > RESPONSE_TIME + Duration::from_secs_f64(bytes as f64 / SLOW_BYTES_PER_SECOND);
         self.effort = if is_slow { Effort::Small } else { Effort::Fast };
-        let (outcome, description) = match response {
+        let (mut outcome, description) = match response {
             Ok(response) => interpret(&response),
             Err(error) => (Outcome::Lost, with_cause(&error)),
         };
+        if let Outcome::PartialInShard { rejected } = outcome {
+            // The lock limits the memory for inflated chunks.
+            let _inflating = self.queue.resources().compressor_lock.lock().await;
+            if is_one_shard_group(chunks, lines).await {
+                outcome = Outcome::Delivered { rejected };
+            }
+        }
         Attempt { outcome, elapsed, description }
     }
 

@@ -5,7 +5,8 @@
 //! - A line is passed only if the destination has accepted it or called it invalid, and only in order.
 //! - A refusal that names no line error may be meant for every request, as with a wrong URL. It counts
 //!   against a line only if the destination then accepts a later line, the *witness*, and refuses the first
-//!   again. A witness is sent again in its turn, so it does not affect the final values.
+//!   again. A witness is sent again in its turn, so it does not affect the final values. If the last line
+//!   is too large, an empty request is the witness.
 //! - The destination may still be storing a request that has failed. The first success after it ends no
 //!   later than that request, and is followed by a pause, so that the late copy lands before any overwrite.
 
@@ -47,7 +48,11 @@ pub(super) enum Outcome {
     Delivered {
         rejected: u64,
     },
-    /// The destination has refused the whole request, and has named the errors of `invalid` lines.
+    /// One shard has called `rejected` lines invalid. Others may have failed, or may still be storing.
+    PartialInShard {
+        rejected: u64,
+    },
+    /// Any of the lines may be missing at the destination, which has named the errors of `invalid` lines.
     Refused {
         invalid: u64,
     },
@@ -68,7 +73,8 @@ pub(super) enum Request {
     /// The next lines, and an estimate of their text in bytes.
     Lines { lines: Range<u64>, bytes: u64 },
     /// One line that follows the next. Each `turn` should choose another, in case that one is invalid too.
-    Witness { turn: u64 },
+    /// If no line follows and the next `is_too_large`, a request without lines.
+    Witness { turn: u64, is_too_large: bool },
 }
 
 /// What follows a request.
@@ -90,8 +96,8 @@ pub(super) enum Step {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Suspicion {
     None,
-    NeedsWitness,
-    Witnessed,
+    NeedsWitness { is_too_large: bool },
+    Witnessed { is_too_large: bool },
 }
 
 /// A request that the destination may still store.
@@ -151,8 +157,8 @@ impl Delivery {
 
     /// Returns the next request. The lines before `end` are available, and have `line_bytes` on average.
     pub(super) fn plan(&self, end: u64, line_bytes: u64) -> Request {
-        if self.suspicion == Suspicion::NeedsWitness {
-            return Request::Witness { turn: self.witnesses };
+        if let Suspicion::NeedsWitness { is_too_large } = self.suspicion {
+            return Request::Witness { turn: self.witnesses, is_too_large };
         }
         let limits = [
             self.search.as_ref().map(|search| (search.end - self.next) / 2),
@@ -165,25 +171,36 @@ impl Delivery {
 
     /// Records the outcome of the request that [`plan`](Self::plan) has returned, which took `elapsed`.
     pub(super) fn record(&mut self, request: &Request, outcome: Outcome, elapsed: Duration) -> Step {
-        let is_witnessed = std::mem::replace(&mut self.suspicion, Suspicion::None) == Suspicion::Witnessed;
-        let Request::Lines { lines, bytes } = request.clone() else {
-            self.witnesses += 1;
-            if outcome != (Outcome::Delivered { rejected: 0 }) {
-                return Step::Retry { after: self.fail(self.next + 1, outcome, elapsed) };
+        let suspicion = std::mem::replace(&mut self.suspicion, Suspicion::None);
+        let (lines, bytes) = match request.clone() {
+            Request::Lines { lines, bytes } => (lines, bytes),
+            Request::Witness { is_too_large, .. } => {
+                self.witnesses += 1;
+                if outcome != (Outcome::Delivered { rejected: 0 }) {
+                    return Step::Retry { after: self.fail(self.next + 1, outcome, elapsed) };
+                }
+                self.suspicion = Suspicion::Witnessed { is_too_large };
+                return Step::Narrow;
             }
-            self.suspicion = Suspicion::Witnessed;
-            return Step::Narrow;
         };
-        let count = lines.end - lines.start;
+        let (count, is_too_large) = (lines.end - lines.start, outcome == Outcome::TooLarge);
+        let is_witnessed = suspicion == Suspicion::Witnessed { is_too_large };
         match outcome {
             Outcome::Delivered { rejected } => self.pass(lines.end, rejected.min(count), bytes, elapsed),
-            Outcome::Refused { invalid } if invalid >= count => self.reject(lines, bytes, elapsed),
+            Outcome::Refused { invalid } | Outcome::PartialInShard { rejected: invalid }
+                if invalid >= count =>
+            {
+                self.reject(lines, bytes, elapsed)
+            }
             Outcome::Refused { .. } | Outcome::TooLarge if is_witnessed => self.reject(lines, bytes, elapsed),
             Outcome::Refused { .. } | Outcome::TooLarge if count == 1 => {
-                (self.search, self.suspicion) = (Some(lines), Suspicion::NeedsWitness);
+                (self.search, self.suspicion) = (Some(lines), Suspicion::NeedsWitness { is_too_large });
                 Step::Narrow
             }
-            Outcome::Refused { .. } => {
+            Outcome::Refused { .. } | Outcome::PartialInShard { .. } => {
+                if matches!(outcome, Outcome::PartialInShard { .. }) {
+                    self.expect_late_copy(lines.end, elapsed);
+                }
                 // The size ends near the distance between invalid lines, which keeps later searches short.
                 if self.search.as_ref().is_none_or(|search| search.start == lines.start) {
                     self.size = self.size.min(bytes / 2);
@@ -224,6 +241,12 @@ impl Delivery {
         Step::Passed { rejected, pause: self.late_copy.take().map_or(Duration::ZERO, |copy| copy.pause) }
     }
 
+    fn expect_late_copy(&mut self, end: u64, pause: Duration) {
+        let pause = pause.min(PAUSE_MAX);
+        let earlier = self.late_copy.unwrap_or(LateCopy { end, pause });
+        self.late_copy = Some(LateCopy { end: end.min(earlier.end), pause: pause.max(earlier.pause) });
+    }
+
     /// Records that a request for lines before `end` has failed, and returns how long to wait.
     fn fail(&mut self, end: u64, outcome: Outcome, elapsed: Duration) -> Duration {
         let (pause, backoff_max, retry_after) = match outcome {
@@ -232,9 +255,8 @@ impl Delivery {
             Outcome::Failed { retry_after } => (Some(elapsed), RESPONSE_BACKOFF_MAX, retry_after),
             _ => (None, RESPONSE_BACKOFF_MAX, Duration::ZERO),
         };
-        if let Some(pause) = pause.map(|pause| pause.min(PAUSE_MAX)) {
-            let earlier = self.late_copy.unwrap_or(LateCopy { end, pause });
-            self.late_copy = Some(LateCopy { end: end.min(earlier.end), pause: pause.max(earlier.pause) });
+        if let Some(pause) = pause {
+            self.expect_late_copy(end, pause);
             self.size = self.size.min((self.size / 2).max(SIZE_AFTER_FAILURES));
         }
         let backoff = self.backoff.min(backoff_max);

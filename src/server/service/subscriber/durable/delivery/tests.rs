@@ -20,6 +20,9 @@ enum Rejection {
     NamesEveryLine,
     NamesOneLine,
     Unexplained,
+    /// One shard reports them. The valid lines are in another, which fails or stores them late.
+    HidesOtherShard,
+    Oversized,
 }
 
 /// What happens to a request, whatever its lines are.
@@ -76,6 +79,13 @@ impl Model {
             (_, Rejection::NamesEveryLine) if invalid > 0 => Outcome::Refused { invalid },
             (_, Rejection::NamesOneLine) if invalid > 0 => Outcome::Refused { invalid: 1 },
             (_, Rejection::Unexplained) if invalid > 0 => Outcome::Refused { invalid: 0 },
+            (_, Rejection::Oversized) if invalid > 0 => Outcome::TooLarge,
+            (_, Rejection::HidesOtherShard) if invalid > 0 => {
+                if invalid < count && self.requests.is_multiple_of(3) {
+                    self.late_copies.push(lines);
+                }
+                Outcome::PartialInShard { rejected: invalid }
+            }
             _ => {
                 self.store(lines);
                 Outcome::Delivered { rejected: invalid }
@@ -91,7 +101,8 @@ impl Model {
             let request = delivery.plan(self.lines, LINE_BYTES);
             let lines = match request.clone() {
                 Request::Lines { lines, .. } => lines,
-                Request::Witness { turn } => {
+                Request::Witness { is_too_large: true, .. } if delivery.next_line() + 1 == self.lines => 0..0,
+                Request::Witness { turn, .. } => {
                     let line = self.lines - 1 - turn % (self.lines - 1 - delivery.next_line()).max(1);
                     line..line + 1
                 }
@@ -117,7 +128,9 @@ impl Model {
 
 fn rejections() -> impl Strategy<Value = Rejection> {
     use Rejection::*;
-    prop::sample::select(&[Partial, NamesEveryLine, NamesOneLine, Unexplained][..])
+    prop::sample::select(
+        &[Partial, NamesEveryLine, NamesOneLine, Unexplained, HidesOtherShard, Oversized][..],
+    )
 }
 
 fn faults() -> impl Strategy<Value = Vec<Fault>> {
@@ -147,6 +160,19 @@ proptest! {
 fn requests_grow_to_their_limit() {
     let lines = 10 * SIZE_MAX / LINE_BYTES;
     assert_eq!(Model { lines, ..Model::default() }.run().requests, 14);
+}
+
+#[test]
+fn oversized_last_line_is_rejected() {
+    Model { lines: 9, invalid: vec![8], rejection: Rejection::Oversized, ..Model::default() }.run();
+}
+
+#[test]
+fn witness_for_a_size_is_no_evidence_for_another_refusal() {
+    let mut delivery = Delivery::new(0..0, TIMEOUT);
+    for outcome in [Outcome::TooLarge, Outcome::Delivered { rejected: 0 }, Outcome::Refused { invalid: 0 }] {
+        assert_eq!(delivery.record(&delivery.plan(1, LINE_BYTES), outcome, ROUND_TRIP), Step::Narrow);
+    }
 }
 
 #[test]
