@@ -84,17 +84,24 @@ pub(crate) enum PartialCause {
     ListedLines,
     /// A known fault of single lines, which does not affect the others in their shard.
     InvalidLines,
-    /// Anything else. At its limits on series and tag values, InfluxDB 1 also discards unrelated points.
+    /// InfluxDB 1 has counted the lines with a tag value too many. It also discards unrelated points.
+    TagValueLimit,
+    /// InfluxDB 1 has counted all lines of new series, even if some would fit. It also discards unrelated
+    /// points.
+    SeriesLimit,
+    /// Anything else. InfluxDB 1 also reports a failed index or a shard that it is deleting in this way.
     Other,
 }
 
 /// Returns the partial write that the `message` of a response with this `body` reports, if any.
 pub(crate) fn partial_write(message: &str, body: &str) -> Option<PartialWrite> {
-    const LINE_FAULTS: [&str; 6] = [
+    const LINE_FAULTS: [&str; 8] = [
         "unable to parse ",
         "field type conflict",
         "invalid field name",
         "invalid tag key",
+        "key contains invalid unicode",
+        "too many measurement and field names",
         "points beyond retention policy",
         // InfluxDB 2 continues with "3 points outside retention policy".
         "dropped ",
@@ -105,6 +112,8 @@ pub(crate) fn partial_write(message: &str, body: &str) -> Option<PartialWrite> {
     let cause = match listed {
         1.. => PartialCause::ListedLines,
         0 if LINE_FAULTS.iter().any(|it| reason.starts_with(it)) => PartialCause::InvalidLines,
+        0 if reason.starts_with("max-values-per-tag") => PartialCause::TagValueLimit,
+        0 if reason.starts_with("max-series-per-database") => PartialCause::SeriesLimit,
         0 => PartialCause::Other,
     };
     Some(PartialWrite { rejected: counted.max(listed).max(1), cause })

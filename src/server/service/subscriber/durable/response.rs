@@ -54,7 +54,9 @@ fn interpret_partial_write(PartialWrite { rejected, cause }: PartialWrite, heade
         _ if headers.contains_key(DURABLE) => Outcome::Delivered { rejected },
         PartialCause::ListedLines => Outcome::Delivered { rejected },
         PartialCause::InvalidLines if has_one_shard_per_group => Outcome::PartialInShard { rejected },
-        PartialCause::InvalidLines => Outcome::Refused { invalid: rejected },
+        PartialCause::InvalidLines | PartialCause::TagValueLimit => Outcome::Refused { invalid: rejected },
+        // Only a request of one line shows that its series does not fit.
+        PartialCause::SeriesLimit => Outcome::Refused { invalid: 1 },
         PartialCause::Other => Outcome::Refused { invalid: 0 },
     }
 }
@@ -137,8 +139,11 @@ mod tests {
         check(INFLUXDB, "field type conflict", PartialInShard { rejected: 2 });
         check(&[("x-influxdb-build", "ENT")], "field type conflict", Refused { invalid: 2 });
         check(&[], "field type conflict", Refused { invalid: 2 });
-        check(INFLUXDB, "max-series-per-database limit exceeded: (1000)", Refused { invalid: 0 });
-        check(INFLUXDB, "max-values-per-tag limit exceeded (9/9)", Refused { invalid: 0 });
+        check(INFLUXDB, "max-series-per-database limit exceeded: (1000)", Refused { invalid: 1 });
+        check(INFLUXDB, "max-values-per-tag limit exceeded (9/9)", Refused { invalid: 2 });
+        check(INFLUXDB, "key contains invalid unicode", PartialInShard { rejected: 2 });
+        check(INFLUXDB, "too many measurement and field names", PartialInShard { rejected: 2 });
+        check(INFLUXDB, "shard 7 is pending deletion", Refused { invalid: 0 });
         check(INFLUXDB, "an unknown reason", Refused { invalid: 0 });
         let v3 = r#"{"error":"partial write of line protocol occurred","data":[{"error_message":"a"}]}"#;
         assert_eq!(respond(400, &[], v3).0, Delivered { rejected: 1 });
