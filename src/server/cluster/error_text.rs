@@ -82,7 +82,10 @@ pub(crate) struct PartialWrite {
 pub(crate) enum PartialCause {
     /// InfluxDB 3 has listed the invalid lines. It stores the others in one step.
     ListedLines,
-    /// A known fault of single lines, which does not affect the others in their shard.
+    /// Lines were unparsable or outside the policy's time range, and so reached no shard. InfluxDB OSS and
+    /// Tidemark report this only after every shard has succeeded.
+    UnroutedLines,
+    /// Another known fault of single lines, which does not affect the others in their shard.
     InvalidLines,
     /// InfluxDB 1 has counted the lines with a tag value too many. It also discards unrelated points.
     TagValueLimit,
@@ -95,22 +98,21 @@ pub(crate) enum PartialCause {
 
 /// Returns the partial write that the `message` of a response with this `body` reports, if any.
 pub(crate) fn partial_write(message: &str, body: &str) -> Option<PartialWrite> {
-    const LINE_FAULTS: [&str; 8] = [
-        "unable to parse ",
+    // InfluxDB continues "dropped " with "3 points outside retention policy".
+    const ROUTING_FAULTS: [&str; 3] = ["unable to parse ", "points beyond retention policy", "dropped "];
+    const LINE_FAULTS: [&str; 5] = [
         "field type conflict",
         "invalid field name",
         "invalid tag key",
         "key contains invalid unicode",
         "too many measurement and field names",
-        "points beyond retention policy",
-        // InfluxDB 2 continues with "3 points outside retention policy".
-        "dropped ",
     ];
     let reason = without_v2_prefix(message).strip_prefix("partial write")?.trim_start_matches([':', ' ']);
     let listed = body.matches(r#""error_message":"#).count() as u64;
     let counted = unparsable_line_count(reason).saturating_add(dropped_count(reason.as_bytes()).unwrap_or(0));
     let cause = match listed {
         1.. => PartialCause::ListedLines,
+        0 if ROUTING_FAULTS.iter().any(|it| reason.starts_with(it)) => PartialCause::UnroutedLines,
         0 if LINE_FAULTS.iter().any(|it| reason.starts_with(it)) => PartialCause::InvalidLines,
         0 if reason.starts_with("max-values-per-tag") => PartialCause::TagValueLimit,
         0 if reason.starts_with("max-series-per-database") => PartialCause::SeriesLimit,

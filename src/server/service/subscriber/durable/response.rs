@@ -47,14 +47,17 @@ pub(super) fn interpret(response: &Response<Bytes>) -> (Outcome, String) {
 }
 
 fn interpret_partial_write(PartialWrite { rejected, cause }: PartialWrite, headers: &HeaderMap) -> Outcome {
-    // A shard group of InfluxDB Enterprise has several shards.
-    let has_one_shard_per_group = headers.get("x-influxdb-build").is_some_and(|build| build == "OSS");
+    // InfluxDB Enterprise has several shards per group, and the order of its errors is unknown.
+    let is_oss = headers.get("x-influxdb-build").is_some_and(|build| build == "OSS");
     match cause {
         // Tidemark repeats this header. It reports a partial write only if no shard has failed.
         _ if headers.contains_key(DURABLE) => Outcome::Delivered { rejected },
         PartialCause::ListedLines => Outcome::Delivered { rejected },
-        PartialCause::InvalidLines if has_one_shard_per_group => Outcome::PartialInShard { rejected },
-        PartialCause::InvalidLines | PartialCause::TagValueLimit => Outcome::Refused { invalid: rejected },
+        PartialCause::UnroutedLines if is_oss => Outcome::Delivered { rejected },
+        PartialCause::InvalidLines if is_oss => Outcome::PartialInShard { rejected },
+        PartialCause::UnroutedLines | PartialCause::InvalidLines | PartialCause::TagValueLimit => {
+            Outcome::Refused { invalid: rejected }
+        }
         // Only a request of one line shows that its series does not fit.
         PartialCause::SeriesLimit => Outcome::Refused { invalid: 1 },
         PartialCause::Other => Outcome::Refused { invalid: 0 },
@@ -139,6 +142,10 @@ mod tests {
         check(INFLUXDB, "field type conflict", PartialInShard { rejected: 2 });
         check(&[("x-influxdb-build", "ENT")], "field type conflict", Refused { invalid: 2 });
         check(&[], "field type conflict", Refused { invalid: 2 });
+        check(INFLUXDB, "points beyond retention policy", Delivered { rejected: 2 });
+        check(INFLUXDB, "dropped 2 points outside retention policy", Delivered { rejected: 2 });
+        check(INFLUXDB, "unable to parse 'm': missing fields", Delivered { rejected: 3 });
+        check(&[], "points beyond retention policy", Refused { invalid: 2 });
         check(INFLUXDB, "max-series-per-database limit exceeded: (1000)", Refused { invalid: 1 });
         check(INFLUXDB, "max-values-per-tag limit exceeded (9/9)", Refused { invalid: 2 });
         check(INFLUXDB, "key contains invalid unicode", PartialInShard { rejected: 2 });
