@@ -256,6 +256,32 @@ fn voter_catches_up_with_the_log_and_proposes_large_commands() {
 }
 
 #[test]
+fn restarted_node_finishes_comparing_many_field_types() {
+    simulate(1, 1, async |site| {
+        site.start(1, 1).await;
+        site.execute("CREATE DATABASE db WITH REPLICATION 2").await;
+        let mut random = Random::new(1);
+        // Each node is the type authority of one week. A week's names take two seconds to cross the link.
+        for time in (0..1_000).step_by(50).flat_map(|offset| [offset, WEEK + offset]) {
+            let mut name = || String::from_iter((0..4).map(|_| format!("{:016x}", random.next())));
+            let fields = Vec::from_iter((0..50).map(|_| format!("{}=1i", name()))).join(",");
+            let line = format!("m {fields} {time}");
+            site.node(0).write_with_consistency(All, 0, &line).await.expect("write failed");
+        }
+        site.wait_until_current(30).await;
+        site.world.kill(1, false);
+        let [_, outbound] = site.narrow(256);
+        site.start(1, 1).await;
+        site.sleep_ms(60_000).await;
+        let earlier = outbound.bytes_sent();
+        assert!(earlier > 30_000, "only {earlier} bytes were sent");
+        site.sleep_ms(20_000).await;
+        let bytes = outbound.bytes_sent() - earlier;
+        assert!(bytes < 200_000, "{bytes} bytes were sent in 20 s");
+    });
+}
+
+#[test]
 fn restarted_node_gets_its_clock_from_a_distant_peer() {
     simulate(1, 1, async |site| {
         site.start(1, 1).await;

@@ -244,11 +244,22 @@ pub(crate) fn call_peer(
     fields: &[FieldDefinition],
     should_register: bool,
 ) -> impl Future<Output = Option<Fields>> + use<> {
-    // A rolled-back peer may not have this metadata yet.
-    let last_reset = cores.view().current().last_type_reset(node);
-    let body = encode(&((group, fields.to_vec(), should_register), last_reset));
+    let body = known_fields_request(cores, node, group, fields, should_register);
     let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT);
     async move { decode_prefix(&response.await.ok()?).ok()? }
+}
+
+/// Encodes an [`RpcMethod::KnownFields`] request for `node`.
+pub(super) fn known_fields_request(
+    cores: &Cores,
+    node: NodeId,
+    group: ShardGroupId,
+    fields: &[FieldDefinition],
+    should_register: bool,
+) -> Vec<u8> {
+    // A rolled-back peer may not have this metadata yet.
+    let last_reset = cores.view().current().last_type_reset(node);
+    encode(&((group, fields.to_vec(), should_register), last_reset))
 }
 
 /// Handles [`RpcMethod::KnownFields`], as sent by [`call_peer`]. Returns `None` if the request cannot be

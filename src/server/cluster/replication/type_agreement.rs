@@ -6,17 +6,35 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
-use tidemark_engine::data::ShardGroupId;
+use tidemark_engine::data::binary::decode_prefix;
+use tidemark_engine::data::{NodeId, ShardGroupId};
 use tidemark_engine::index::fields::FieldDefinition;
 
-use super::field_types::{call_peer, may_have_freed_types};
-use crate::cluster::{NodeState, Nodes};
+use super::field_types::{known_fields_request, may_have_freed_types};
+use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
+
+/// A request fails after this long without progress. [`Nodes::call_bulk`] needs at least five seconds.
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The limits of the pause after a pass that has sent requests and left groups pending.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// One attempt at all pending groups.
+#[derive(Default)]
+struct Pass {
+    has_sent: bool,
+    /// The authorities to which a request has failed. Their other groups wait for the next pass.
+    failed: BTreeSet<NodeId>,
+}
 
 /// Runs on core 0 until shutdown.
 pub(crate) async fn agree_on_types(cores: Cores, nodes: Rc<dyn Nodes>) {
     let (mut pending, mut listed_at) = (BTreeSet::new(), 0);
+    let (mut backoff, mut next_pass_ns) = (BACKOFF_MIN, 0);
     loop {
         cores.runtime().housekeeping_tick().await;
         if !cores.has_lease() {
@@ -26,28 +44,46 @@ pub(crate) async fn agree_on_types(cores: Cores, nodes: Rc<dyn Nodes>) {
         if cores.has_regained_lease_since(listed_at) {
             listed_at = cores.runtime().wall_ns();
             pending = cores.view().current().live_shards().map(|(group, _)| group.id).collect();
+            (backoff, next_pass_ns) = (BACKOFF_MIN, 0);
         }
+        if cores.runtime().monotonic_ns() < next_pass_ns {
+            continue;
+        }
+        let mut pass = Pass::default();
         // The newest groups come first, because they receive the writes.
         for group in std::mem::take(&mut pending).into_iter().rev() {
-            if adopt_types(&cores, &*nodes, group).await.is_none() {
+            if adopt_types(&cores, &*nodes, group, &mut pass).await.is_none() {
                 pending.insert(group);
             }
             futures_lite::future::yield_now().await;
+        }
+        if pass.has_sent && !pending.is_empty() {
+            next_pass_ns = cores.runtime().monotonic_ns() + backoff.as_nanos() as u64;
+            backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
 }
 
 /// Takes the authority's types where this node's differ. Returns `None` if it must be tried again.
-async fn adopt_types(cores: &Cores, nodes: &dyn Nodes, group: ShardGroupId) -> Option<()> {
+async fn adopt_types(cores: &Cores, nodes: &dyn Nodes, group: ShardGroupId, pass: &mut Pass) -> Option<()> {
     let (meta, local) = (cores.view().current(), nodes.local_id());
     let authority = meta.live_group(group).map(|info| info.type_authority);
     let Some(authority) = authority.filter(|node| *node != local) else { return Some(()) };
-    if nodes.state(authority) == NodeState::Unreachable || cores.has_unconfirmed_types(group) {
+    let is_down = nodes.state(authority) == NodeState::Unreachable || pass.failed.contains(&authority);
+    if is_down || cores.has_unconfirmed_types(group) {
         return None;
     }
     let types = cores.journaled_types(group).await.ok()?;
     for own in types.as_requests() {
-        let mut other = call_peer(cores, nodes, authority, group, &own, false).await?;
+        pass.has_sent = true;
+        // The request and the response can each take seconds on a narrow link.
+        let body = known_fields_request(cores, authority, group, &own, false);
+        let Ok(response) = nodes.call_bulk(authority, RpcMethod::KnownFields, body, RPC_TIMEOUT).await else {
+            pass.failed.insert(authority);
+            return None;
+        };
+        let known: Option<Vec<FieldDefinition>> = decode_prefix(&response).ok()?;
+        let mut other = known?;
         let own = BTreeSet::from_iter(own);
         other.retain(|field| !own.contains(field));
         if other.is_empty() {
