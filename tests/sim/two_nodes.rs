@@ -186,6 +186,24 @@ fn survivor_waits_for_the_voter_only_until_it_lacks_the_lease() {
     });
 }
 
+#[test]
+fn existing_database_can_be_created_while_a_voter_without_data_is_down() {
+    with_large_stack(|| {
+        let world = World::with_meta_nodes(1, 1);
+        world.simulation.clone().block_on(async move {
+            for index in 0..3 {
+                start(&world, index).await;
+            }
+            cells(&node(&world, 1), "CREATE DATABASE db").await;
+            sleep(&world, 10).await;
+            world.kill(0, false);
+            sleep(&world, 15).await;
+            cells(&node(&world, 1), "CREATE DATABASE db").await;
+            assert!(node(&world, 1).query(0, "CREATE DATABASE other").await.is_err());
+        });
+    });
+}
+
 /// Writes floats through node 0 and strings through node 1 during a partition, the latter also over a float.
 /// The voter becomes the authority of both groups.
 async fn choose_different_types(world: &World, loses_hints: bool) {

@@ -75,6 +75,35 @@ pub(crate) async fn unless_voter_is_lost<T>(cores: &Cores, request: impl Future<
     or(async { Some(request.await) }, lost).await
 }
 
+/// Like [`unless_voter_is_lost`], but also gives up on a voter that stores no data, whose outage leaves the
+/// data nodes their leases. It may do so just after the voter's return, so `None` must not cause an error.
+pub(crate) async fn unless_voter_is_down<T>(cores: &Cores, request: impl Future<Output = T>) -> Option<T> {
+    let down = async {
+        loop {
+            cores.runtime().sleep(VOTER_POLL_INTERVAL).await;
+            if is_only_voter_down(cores).await {
+                return None;
+            }
+        }
+    };
+    or(unless_voter_is_lost(cores, request), down).await
+}
+
+/// Returns whether the only voter has been unreachable for [`OUTAGE_MIN_NS`].
+async fn is_only_voter_down(cores: &Cores) -> bool {
+    if !has_one_voter(&cores.view().current()) {
+        return false;
+    }
+    let leader = cores.leader().await;
+    let (meta, progress) = (cores.view().current(), cores.cluster_progress());
+    let now_ns = cores.runtime().monotonic_ns();
+    progress.unreachable.iter().any(|&(node, since_ns)| {
+        // A node that has restarted during the outage knows no leader.
+        let is_meta = || meta.nodes.iter().any(|it| it.id == node && it.is_meta);
+        leader.map_or_else(is_meta, |it| it == node) && now_ns.saturating_sub(since_ns) >= OUTAGE_MIN_NS
+    })
+}
+
 /// Returns the Raft leader, or `None` if this node is not in contact with one.
 pub(crate) async fn live_leader(cores: &Cores) -> Option<NodeId> {
     // A learner holds no elections, so it remembers a leader that has failed or stepped down.

@@ -23,7 +23,7 @@ use super::audit::plainly_created;
 use super::job::{Job, Stage};
 use super::kind::{proposes_command, reads_cluster_state, waits_for_leases};
 use crate::auth::privilege;
-use crate::cluster::health::majority::unless_voter_is_lost;
+use crate::cluster::health::majority::unless_voter_is_down;
 use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
@@ -164,7 +164,7 @@ impl Executor {
         if let Statement::CreateDatabase(create) = statement
             && is_read()
         {
-            if let Some(settled) = unless_voter_is_lost(cores, cores.require_current_meta()).await {
+            if let Some(settled) = Box::pin(unless_voter_is_down(cores, cores.require_current_meta())).await {
                 settled?;
                 return Ok(ControlFlow::Continue(()));
             }
