@@ -329,6 +329,32 @@ impl MetaStore {
         shared.runtime.timeout(timeout, request).await
     }
 
+    /// Returns an index that covers every command that this node had proposed, or that the leader had
+    /// received, before the call. Returns `None` if that takes longer than `timeout`, or if the leader is
+    /// unknown or runs 0.2.0.
+    pub async fn settled_index(&self, timeout: Duration) -> Option<u64> {
+        let settled = async {
+            self.request(Input::Settle).await?;
+            match self.leader() {
+                _ if self.is_single_node() => Some(self.current().index),
+                Leader::Remote(node) => {
+                    let call =
+                        self.shared.transport.call(node, RaftRpc::ReadIndex, settle::SETTLE_REQUEST.to_vec());
+                    let (index, is_settled): (u64, bool) = binary::decode_prefix(&call.await?).ok()?;
+                    is_settled.then_some(index)
+                }
+                Leader::Local | Leader::Unknown => self.local_read_index().await,
+            }
+        };
+        self.shared.runtime.timeout(timeout, settled).await?
+    }
+
+    /// Returns the leader's response to [`settle::SETTLE_REQUEST`]. 0.2.0 sends a read index without the flag.
+    async fn serve_settled_index(&self) -> Option<Vec<u8>> {
+        self.shared.runtime.timeout(CONFIRM_TIMEOUT, self.request(Input::Settle)).await??;
+        Some(binary::encode(&(self.local_read_index().await?, true)))
+    }
+
     /// Returns the read index if this node is the leader and a majority confirms it in time.
     async fn local_read_index(&self) -> Option<u64> {
         if self.leader() != Leader::Local {

@@ -215,7 +215,8 @@ impl<D: Disk> Driver<D> {
             let leader_term = self.is_leader().then_some(self.raw_node.raft.term);
             self.reads.reply(leader_term, self.applied, self.state_machine.meta.index);
             let last_index = self.raw_node.raft.raft_log.last_index();
-            self.settle_requests.retain_mut(|it| it.poll(&self.proposals, last_index, self.applied));
+            let have_ended = |sequence| self.proposals.have_ended(sequence);
+            self.settle_requests.retain_mut(|it| it.poll(have_ended, last_index, self.applied));
             if let Some(reply) = self.stop_request.take() {
                 let _ = reply.send(self.store.close().await);
                 return;
@@ -299,7 +300,9 @@ impl<D: Disk> Driver<D> {
             Input::TransferEnded { member, is_delivered } => self.end_transfer(member, is_delivered),
             Input::ReadIndex(_) | Input::Settle(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
-            Input::Settle(reply) => self.settle_requests.push(SettleRequest::new(&self.proposals, reply)),
+            Input::Settle(reply) => {
+                self.settle_requests.push(SettleRequest::new(self.proposals.last_sequence(), reply))
+            }
             Input::RolledBack { member, reply } => {
                 if member == self.shared.member.get() && self.shared.recovery.get().is_none() {
                     self.abstain();
