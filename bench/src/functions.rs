@@ -181,6 +181,8 @@ mod tests {
             "increase",
             "rate",
             "time_weighted_mean",
+            "time_weighted_sum",
+            "lag",
             "coalesce",
             "date_trunc",
             "time_of",

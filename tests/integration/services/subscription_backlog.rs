@@ -86,7 +86,9 @@ fn decommission_waits_for_the_backlog() {
     let mut second = Node::start_member(&first.bind_address);
     wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
     execute(&first, "CREATE DATABASE d");
-    assert!(!execute(&first, &subscription("CREATE", &center)).contains("warning"));
+    // The only warning is about the URL's unknown parameter.
+    let created = execute(&first, &subscription("CREATE", &center));
+    assert!(created.matches("warning").count() == 1 && created.contains("parameter 2"), "{created}");
     write(&second, "d", &["m v=1 1"]);
     assert_eq!(backlog(&first, "points"), [json!(0), json!(1)]);
 
