@@ -349,7 +349,7 @@ impl MetaStore {
         self.shared.runtime.timeout(timeout, settled).await?
     }
 
-    /// Returns the leader's response to [`settle::SETTLE_REQUEST`]. 0.2.0 sends a read index without the flag.
+    /// Returns the leader's response to a request for a settled index. 0.2.0 omits the flag.
     async fn serve_settled_index(&self) -> Option<Vec<u8>> {
         self.shared.runtime.timeout(CONFIRM_TIMEOUT, self.request(Input::Settle)).await??;
         Some(binary::encode(&(self.local_read_index().await?, true)))
