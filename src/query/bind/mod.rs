@@ -34,4 +34,5 @@ pub(crate) mod types;
 mod wildcards;
 
 pub use continuous::{check_continuous_query, check_stored_types};
+pub(crate) use scalars::null_if_missing;
 pub(crate) use select::bind;

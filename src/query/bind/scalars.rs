@@ -124,7 +124,7 @@ impl Scope<'_> {
 }
 
 /// Elsewhere, a missing tag is the empty string, and so is an unknown name in WHERE.
-fn null_if_missing(value: Typed) -> Typed {
+pub(crate) fn null_if_missing(value: Typed) -> Typed {
     let is_name = matches!(value.node, Node::Column(_));
     if value.kind != Type::Tag && (!is_name || value.kind == Type::String) {
         return value;

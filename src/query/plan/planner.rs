@@ -22,6 +22,7 @@ use super::operators::Operator;
 use super::pushdown::{ScanSupport, push_down_functions};
 use super::subqueries::plan_subqueries;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, RowOrder, ScanCondition, SubquerySource};
+use crate::bind::null_if_missing;
 use crate::bind::scan_filter::{split_condition, text};
 use crate::bind::tree::{BoundSelect, InputColumn, Node, Relation, RowLimits, StoredMeasurement, Typed};
 use crate::bind::types::Type;
@@ -188,7 +189,18 @@ impl Planner<'_> {
             false => plan.calls.is_empty(),
         };
         for field in &select.fields {
-            let output = plan_output(field, plan, &positions, &mut inputs)?;
+            // A subquery passes on a missing GROUP BY tag as the empty string. A measurement's is null.
+            let is_group_tag = |column: &Input| {
+                let mut sources = select.sources.iter().enumerate();
+                column.kind == Type::Tag
+                    && sources.any(|(at, source)| {
+                        matches!(source.relation, Relation::Subquery(_)) && column.place_in(at).is_none()
+                    })
+            };
+            let nullable = (select.dialect == Dialect::Extended
+                && field.as_column().is_some_and(is_group_tag))
+            .then(|| null_if_missing(field.clone()));
+            let output = plan_output(nullable.as_ref().unwrap_or(field), plan, &positions, &mut inputs)?;
             plan.outputs.push(output);
             self.consume_cpu_budget(1).await?;
         }

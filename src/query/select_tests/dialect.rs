@@ -216,6 +216,18 @@ fn tag_that_an_extended_subquery_selects_compares_as_a_tag() {
 }
 
 #[test]
+fn missing_tag_from_a_subquery_is_null_in_an_extended_statement() {
+    let source = source("m,h=a v=1 0\nm v=2 10", "");
+    for from in ["m", "(SELECT v FROM m GROUP BY *)", "(SELECT max(v) AS v FROM m GROUP BY h)"] {
+        let inner = format!("SELECT v, h AS x FROM {from} WHERE v IS NOT NULL");
+        assert_eq!(values(&source, &inner), r#"[[0,1,"a"],[10,2,null"#, "{from}");
+        let query = format!("SELECT count(x) FROM ({inner}) WHERE v IS NOT NULL");
+        assert_eq!(values(&source, &query), "[[0,1", "{from}");
+    }
+    assert_eq!(values(&source, "SELECT v, h FROM (SELECT v FROM m GROUP BY h) WHERE v = 2"), r#"[[10,2,"""#);
+}
+
+#[test]
 fn integral_shares_the_row_of_the_functions_that_it_is_combined_with() {
     let from = "FROM m WHERE time >= 5s AND time < 31s";
     check(&[
