@@ -94,3 +94,22 @@ fn dropping_the_database_removes_the_queue() {
     execute(&node, "DROP DATABASE d");
     wait_until("the queue is removed", || queues() == 0);
 }
+
+#[test]
+fn deleted_queue_is_reported_and_later_writes_are_forwarded() {
+    let receiver = Receiver::start(204);
+    let mut node = edge::start(2, PAUSED, &url(&receiver));
+    edge::write(&node, "m v=1 1\nm v=2 2");
+    std::fs::remove_dir_all(node.data_root().join("data/subscriptions")).expect("failed to delete");
+    let mut written = 2;
+    wait_until("the loss is logged", || {
+        edge::write(&node, "m v=3 3");
+        written += 1;
+        node.log().contains("the queue's directory was deleted")
+    });
+    edge::write(&node, "m v=4 4");
+    restart_with(&mut node, "");
+    let [sent, dropped, _] = drain(&node);
+    assert!(dropped >= 2 && sent + dropped == written + 1, "{sent} {dropped} {written}");
+    assert!(received(&receiver).ends_with("m v=4 4\n"));
+}

@@ -39,7 +39,7 @@ pub struct DestinationStatus {
     /// When the oldest point of the backlog was queued, in nanoseconds of this node's wall clock.
     pub oldest_at: Option<i64>,
     pub sent: u64,
-    /// Points lost to the limit or to corruption.
+    /// Points lost to the limit, to corruption, or with a deleted directory.
     pub dropped: u64,
     /// Points that the destination called invalid, or that line protocol cannot express.
     pub rejected: u64,

@@ -1,5 +1,7 @@
 //! The directories of the queues, and the evidence on which one is deleted.
 
+use std::collections::BTreeSet;
+
 use tidemark_engine::Result;
 use tidemark_engine::disk::{Disk, remove_engine_files};
 use tidemark_engine::journal::remove_journal;
@@ -9,9 +11,11 @@ use crate::cores::outbox::QueueId;
 
 const DIR: &str = "subscriptions";
 
-/// The journals in a queue's directory.
+/// The states are kept apart from the records, so that they can tell what a deleted queue held.
+const STATE_DIR: &str = "subscription-state";
+
+/// The journal in a queue's directory.
 pub(super) const RECORDS: &str = "queue";
-pub(super) const STATE: &str = "state";
 
 /// What the metadata says about a queue on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,22 +44,25 @@ pub(super) fn path(id: QueueId) -> String {
     format!("{DIR}/{}-{}", id.subscription, id.destination)
 }
 
-/// Returns the queues on disk. Other entries are ignored.
-pub(super) async fn list<D: Disk>(disk: &D) -> Result<Vec<QueueId>> {
+pub(super) fn state_path(id: QueueId) -> String {
+    format!("{STATE_DIR}/{}-{}", id.subscription, id.destination)
+}
+
+/// Returns the queues that have records or a state on disk. Other entries are ignored.
+pub(super) async fn list<D: Disk>(disk: &D) -> Result<BTreeSet<QueueId>> {
     let parse = |name: &str| {
         let (subscription, destination) = name.split_once('-')?;
         let subscription = SubscriptionId(subscription.parse().ok()?);
         let id = QueueId { subscription, destination: destination.parse().ok()? };
         (path(id) == format!("{DIR}/{name}")).then_some(id)
     };
-    let entries = disk.list(DIR).await?;
+    let entries = [disk.list(DIR).await?, disk.list(STATE_DIR).await?].concat();
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| parse(&entry.name)).collect())
 }
 
 /// Removes a closed queue. Foreign files are left in place.
 pub(super) async fn remove<D: Disk>(disk: &D, id: QueueId) -> Result<()> {
-    for journal in [RECORDS, STATE] {
-        remove_journal(disk, &format!("{}/{journal}", path(id))).await?;
-    }
-    remove_engine_files(disk, &path(id), |_| false).await.map(drop)
+    remove_journal(disk, &format!("{}/{RECORDS}", path(id))).await?;
+    remove_engine_files(disk, &path(id), |_| false).await?;
+    remove_journal(disk, &state_path(id)).await.map(drop)
 }

@@ -26,6 +26,7 @@ const BYTES_PER_YIELD: usize = 256 << 10;
 pub(super) struct Files<D> {
     pub disk: D,
     pub dir: String,
+    pub state_dir: String,
     pub resources: Rc<Resources>,
     /// The monotonic time of the first of the consecutive reads that have missed records.
     unreadable_since_ns: Cell<Option<u64>>,
@@ -47,8 +48,13 @@ pub(super) struct Loaded {
 }
 
 impl<D: Disk> Files<D> {
-    pub(super) fn new(disk: D, dir: String, resources: Rc<Resources>) -> Self {
-        Self { disk, dir, resources, unreadable_since_ns: Cell::new(None) }
+    pub(super) fn new(disk: D, dir: String, state_dir: String, resources: Rc<Resources>) -> Self {
+        Self { disk, dir, state_dir, resources, unreadable_since_ns: Cell::new(None) }
+    }
+
+    /// Returns whether the journal's directory exists. This syncs its parent.
+    pub(super) async fn exists(&self) -> Result<bool> {
+        Ok(self.disk.list(&self.dir).await?.iter().any(|entry| entry.name == RECORDS))
     }
 
     async fn replay(&self) -> Result<Replay<D>> {

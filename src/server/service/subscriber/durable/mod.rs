@@ -105,7 +105,8 @@ impl<D: Disk> DurableSubscriptions<D> {
             // Another core may already know that the subscription was dropped.
             let found = meta.durable_subscription(id.subscription).zip(self.cores.outboxes().get(id));
             let Some(((_, _, subscription), outbox)) = found else { continue };
-            let files = Files::new(self.disk.clone(), directory::path(id), Rc::clone(&self.resources));
+            let (dir, state_dir) = (directory::path(id), directory::state_path(id));
+            let files = Files::new(self.disk.clone(), dir, state_dir, Rc::clone(&self.resources));
             let worker =
                 Rc::new(Worker::new(self.cores.clone(), id, subscription.name.clone(), outbox, files));
             self.workers.borrow_mut().insert(id, Rc::clone(&worker));
@@ -212,8 +213,9 @@ impl<D: Disk> DurableSubscriptions<D> {
                 Standing::Unknown => undecided.push(id.subscription.0),
                 Standing::Undone => tracing::warn!(
                     dir = directory::path(id),
+                    state_dir = directory::state_path(id),
                     "the recovered cluster does not list a durable subscription of this node; its queue is \
-                     kept but not sent; delete the directory to free its space"
+                     kept but not sent; delete both directories to free its space"
                 ),
                 Standing::Dropped => directory::remove(&self.disk, id).await?,
             }

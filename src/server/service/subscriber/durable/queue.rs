@@ -6,21 +6,21 @@
 //! Invariants:
 //! 1. Points are read in the order in which they were appended. After a restart, all points from the saved
 //!    position are read again.
-//! 2. A point leaves only if the sender advances past it, the size limit pushes it out, or it is corrupt. The
-//!    [`Ledger`] counts each case.
+//! 2. A point leaves only if the sender advances past it, the size limit pushes it out, or its record is
+//!    corrupt or deleted. The [`Ledger`] counts each case.
 //! 3. A sender that keeps up reads nothing from disk.
+//! 4. If someone deletes the directory, the backlog is dropped, and the queue continues in a new journal.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Journal;
-use tidemark_engine::task::notify::Signal;
+use tidemark_engine::task::notify::{LocalMutex, Signal};
+use tidemark_engine::{Error, Result};
 use tidemark_memory::Reservation;
 
 use super::cache::Cache;
-use super::directory::STATE;
 use super::files::{Files, Opened};
 use super::ledger::Ledger;
 use super::record::QueueRecord;
@@ -29,18 +29,31 @@ use super::resources::Resources;
 use super::saved_state::{SavedState, State};
 use crate::cores::outbox::{Chunk, DestinationStatus};
 
+/// How often a queue in use checks that its directory exists. Appends to a deleted file succeed, so this
+/// bounds the writes that are lost after a deletion. Each check costs a sync.
+const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
+
 /// Why points will not reach the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DropCause {
     Limit,
     Corruption,
+    Deletion,
+    /// The saved state may lack the last records, so the count is an estimate.
+    DeletionAfterCrash,
     Rejected,
     Unsendable,
 }
 
 pub(super) struct Queue<D: Disk> {
     files: Rc<Files<D>>,
-    journal: Journal<D>,
+    journal: RefCell<Rc<Journal<D>>>,
+    /// Held during an append, and while the journal is checked or replaced.
+    append_lock: LocalMutex,
+    /// The monotonic time at which the directory is checked again.
+    next_check_ns: Cell<u64>,
+    /// Set from when the directory is found missing until the journal is replaced.
+    is_deleted: Cell<bool>,
     saved_state: SavedState<D>,
     ledger: RefCell<Ledger>,
     /// The records that were last appended, and those that were last read from disk.
@@ -57,11 +70,17 @@ pub(super) struct Queue<D: Disk> {
 impl<D: Disk> Queue<D> {
     /// Opens or creates a queue. `on_drop` is called with the points that are dropped or rejected.
     pub(super) async fn open(files: Rc<Files<D>>, on_drop: Rc<dyn Fn(u64, DropCause)>) -> Result<Self> {
-        let saved_state = SavedState::open(files.disk.clone(), format!("{}/{STATE}", files.dir)).await?;
+        let saved_state = SavedState::open(files.disk.clone(), files.state_dir.clone()).await?;
         let saved_end = saved_state.get().unwrap_or_default().end;
+        let deletion = match saved_state.get() {
+            Some(saved) if !files.exists().await? => {
+                Some(if saved.is_closed { DropCause::Deletion } else { DropCause::DeletionAfterCrash })
+            }
+            _ => None,
+        };
         let Opened { journal, end, last_record } = files.open(saved_end).await?;
         let mut state = match saved_state.get() {
-            Some(saved) => State { end, ..saved },
+            Some(saved) => State { end, is_closed: false, ..saved },
             None if last_record.is_none() => State { end, position: end, ..State::default() },
             None => {
                 let position = files.load(&journal, (0, end), 0, 0).await?.start;
@@ -72,9 +91,16 @@ impl<D: Disk> Queue<D> {
         if state.position.points == end.points {
             state.position = end;
         }
-        Ok(Self {
+        // A loss of unknown size counts as one point, so that it shows wherever drops do.
+        if deletion == Some(DropCause::DeletionAfterCrash) && state.position == end {
+            state.end.points += 1;
+        }
+        let queue = Self {
             files,
-            journal,
+            journal: RefCell::new(Rc::new(journal)),
+            append_lock: LocalMutex::new(),
+            next_check_ns: Cell::new(0),
+            is_deleted: Cell::new(false),
             saved_state,
             ledger: RefCell::new(Ledger::new(state)),
             appended: RefCell::default(),
@@ -83,7 +109,14 @@ impl<D: Disk> Queue<D> {
             oldest_at: Cell::new(None),
             on_drop,
             changed: Signal::new(),
-        })
+        };
+        if let Some(cause) = deletion {
+            queue.drop_deleted_backlog(cause);
+        }
+        // From here on, the state shows that the directory has existed, and that the queue is open.
+        let state = queue.ledger.borrow().state_to_save();
+        queue.saved_state.save(state).await;
+        Ok(queue)
     }
 
     pub(super) fn resources(&self) -> &Resources {
@@ -107,7 +140,7 @@ impl<D: Disk> Queue<D> {
 
     /// Returns the size of the queue's records on disk.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.journal.live_bytes()
+        self.journal().live_bytes()
     }
 
     /// Adds the backlog and the totals to `status`.
@@ -121,9 +154,23 @@ impl<D: Disk> Queue<D> {
     /// Appends at least one chunk as one record, which is durable on success. It may be retried after
     /// `DiskFull` and `Full`.
     pub(super) async fn append(&self, chunks: &[Chunk]) -> Result<()> {
+        let _guard = self.append_lock.lock().await;
+        if self.is_check_due() {
+            self.restart_if_deleted().await?;
+        }
+        match self.append_to_journal(chunks).await {
+            // A journal that fails to create a segment in a deleted directory says nothing about the disk.
+            Err(Error::ReadOnly { .. }) if self.restart_if_deleted().await? => {
+                self.append_to_journal(chunks).await
+            }
+            result => result,
+        }
+    }
+
+    async fn append_to_journal(&self, chunks: &[Chunk]) -> Result<()> {
         let queued_at = self.resources().runtime.wall_ns();
         let record = QueueRecord { start: self.end(), queued_at, chunks: chunks.to_vec() };
-        let location = self.journal.append_record(record.encode()).await?;
+        let location = self.journal().append_record(record.encode()).await?;
         assert_eq!(location.sequence, record.start.sequence, "BUG: concurrent appends to a subscription");
         self.ledger.borrow_mut().set_end(record.end());
         self.newest.replace(chunks.last().cloned());
@@ -185,16 +232,20 @@ impl<D: Disk> Queue<D> {
 
     /// Returns whether [`maintain`](Self::maintain) would drop or free something because of the limit.
     pub(super) fn exceeds_limit(&self) -> bool {
-        self.disk_bytes() > self.resources().limit_bytes && self.journal.segments().len() > 1
+        self.disk_bytes() > self.resources().limit_bytes && self.journal().segments().len() > 1
     }
 
     /// Enforces the limit, saves the state, and removes the segments that are no longer needed.
     pub(super) async fn maintain(&self) -> Result<()> {
+        if self.is_check_due() {
+            let _guard = self.append_lock.lock().await;
+            self.restart_if_deleted().await?;
+        }
         let enforced = self.enforce_limit().await;
         let state = self.ledger.borrow().state_to_save();
         self.saved_state.save(state).await;
         let guard = self.resources().segment_lock.lock().await;
-        self.journal.release(state.position.sequence).await?;
+        self.journal().release(state.position.sequence).await?;
         drop(guard);
         // After a restart, the age of the backlog is unknown until something has read its first record.
         if self.oldest_at.get().is_none() && self.position() < self.end() {
@@ -205,20 +256,56 @@ impl<D: Disk> Queue<D> {
 
     /// Removes the last segment of an empty queue.
     pub(super) async fn free_space(&self) -> Result<()> {
-        self.journal.roll_to_empty().await?;
+        self.journal().roll_to_empty().await?;
         self.maintain().await
     }
 
     /// Saves the state and closes the files.
     pub(super) async fn close(&self) -> Result<()> {
         let state = self.ledger.borrow().state_to_save();
-        self.saved_state.save(state).await;
-        let closed = self.journal.close().await;
+        self.saved_state.save(State { is_closed: true, ..state }).await;
+        let closed = self.journal().close().await;
         closed.and(self.saved_state.close().await)
     }
 
+    fn journal(&self) -> Rc<Journal<D>> {
+        Rc::clone(&self.journal.borrow())
+    }
+
+    fn is_check_due(&self) -> bool {
+        self.is_deleted.get() || self.resources().runtime.monotonic_ns() >= self.next_check_ns.get()
+    }
+
+    /// Drops the backlog and starts a new journal if the directory is gone, and returns whether it was.
+    /// Requires `append_lock`. After an error or a cancellation, the next call continues.
+    async fn restart_if_deleted(&self) -> Result<bool> {
+        if !self.is_deleted.get() {
+            self.next_check_ns.set(self.resources().runtime.monotonic_ns() + CHECK_INTERVAL_NS);
+            // A failed listing is no evidence of a deletion.
+            if self.files.exists().await.unwrap_or(true) {
+                return Ok(false);
+            }
+            self.is_deleted.set(true);
+            self.drop_deleted_backlog(DropCause::Deletion);
+        }
+        // Closing may fail, but must come first, or it could add a segment to the new directory.
+        let _ = self.journal().close().await;
+        let Opened { journal, end, .. } = self.files.open(self.end()).await?;
+        self.journal.replace(Rc::new(journal));
+        self.ledger.borrow_mut().set_end(end);
+        self.is_deleted.set(false);
+        Ok(true)
+    }
+
+    fn drop_deleted_backlog(&self, cause: DropCause) {
+        tracing::warn!(dir = self.files.dir, "a subscription's queue was deleted; it starts again empty");
+        let end = self.end();
+        let dropped = self.ledger.borrow_mut().drop_until(end);
+        self.after_change(dropped, cause);
+    }
+
     async fn enforce_limit(&self) -> Result<()> {
-        let (segments, mut bytes) = (self.journal.segments(), 0);
+        let (segments, mut bytes) = (self.journal().segments(), 0);
         let fits = |(_, segment_bytes): &&(u64, u64)| {
             bytes += segment_bytes;
             bytes <= self.resources().limit_bytes
@@ -226,9 +313,8 @@ impl<D: Disk> Queue<D> {
         let kept = segments.iter().rev().take_while(fits).count().max(1);
         let needed_from = self.ledger.borrow().state_to_save().position.sequence;
         if kept < segments.len() && segments[segments.len() - kept].0 > needed_from {
-            let loaded =
-                self.files.load(&self.journal, (segments[segments.len() - kept].0, self.end()), 0, 0);
-            let loaded = loaded.await?;
+            let range = (segments[segments.len() - kept].0, self.end());
+            let loaded = self.files.load(&self.journal(), range, 0, 0).await?;
             let dropped = self.ledger.borrow_mut().drop_until(loaded.start);
             self.loaded.replace(loaded.records);
             self.after_change(dropped, DropCause::Limit);
@@ -240,8 +326,12 @@ impl<D: Disk> Queue<D> {
     /// next to be delivered, skips to the first intact record.
     async fn load_at(&self, from: Position, text_bytes: usize) -> Result<bool> {
         let (range, more_bytes) = ((from.sequence, self.end()), self.resources().cache_bytes() / 2);
-        let loaded = self.files.load(&self.journal, range, text_bytes, more_bytes).await?;
+        let loaded = self.files.load(&self.journal(), range, text_bytes, more_bytes).await?;
         let is_found = loaded.records.get(from.sequence).is_some();
+        if !is_found {
+            let _guard = self.append_lock.lock().await;
+            self.restart_if_deleted().await?;
+        }
         if !is_found && self.position() == from {
             let dropped = self.ledger.borrow_mut().drop_until(loaded.start);
             if dropped > 0 {

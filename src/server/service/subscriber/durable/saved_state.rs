@@ -25,9 +25,11 @@ pub(super) struct State {
     pub sent: u64,
     pub dropped: u64,
     pub rejected: u64,
+    /// Whether the queue was closed in this state. Otherwise records may follow `end`.
+    pub is_closed: bool,
 }
 
-binary_struct!(State { end, position, sent, dropped, rejected });
+binary_struct!(State { end, position, sent, dropped, rejected, is_closed });
 
 pub(super) struct SavedState<D: Disk> {
     dir: String,

@@ -3,6 +3,9 @@
 mod queue;
 mod service;
 
+use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::sim::SimDisk;
+
 use crate::cores::outbox::{Chunk, Text};
 
 /// Returns points that do not compress well, of about 100 bytes each.
@@ -18,4 +21,16 @@ fn points_of(chunk: &Chunk) -> Vec<u64> {
     let text = chunk.text.inflate().expect("invalid chunk");
     let lines = str::from_utf8(&text).expect("the lines are not UTF-8").lines();
     lines.map(|line| line.rsplit(' ').next().and_then(|n| n.parse().ok()).expect("no timestamp")).collect()
+}
+
+/// Deletes a directory with all that it contains.
+async fn delete_tree(disk: &SimDisk, dir: &str) {
+    for entry in disk.list(dir).await.expect("failed to list the directory") {
+        let path = format!("{dir}/{}", entry.name);
+        match entry.is_dir {
+            true => Box::pin(delete_tree(disk, &path)).await,
+            false => disk.remove_file(&path).await.expect("failed to remove the file"),
+        }
+    }
+    disk.remove_dir(dir).await.expect("failed to remove the directory");
 }

@@ -12,7 +12,7 @@ use tidemark_runtime::sim::Simulation;
 use super::super::files::{Files, UNREADABLE_NS_MAX};
 use super::super::queue::{Queue, Queued};
 use super::super::resources::Resources;
-use super::{chunk, points_of};
+use super::{chunk, delete_tree, points_of};
 use crate::cores::outbox::{DestinationStatus, QueueId};
 
 const MIB: u64 = 1 << 20;
@@ -35,7 +35,8 @@ impl Subject {
     /// Opens a queue with segments and caches of 128 KiB.
     async fn open(runtime: &Runtime, disk: SimDisk, limit_bytes: u64) -> Self {
         let resources = Rc::new(Resources::new(runtime.clone(), limit_bytes, MIB));
-        let (files, reported) = (Files::new(disk.clone(), "q".to_owned(), resources), Rc::new(Cell::new(0)));
+        let (files, reported) =
+            (Files::new(disk.clone(), "q".to_owned(), "state".to_owned(), resources), Rc::new(Cell::new(0)));
         let counter = Rc::clone(&reported);
         let queue = Queue::open(Rc::new(files), Rc::new(move |points, _| counter.update(|it| it + points)));
         Self { disk, queue: queue.await.expect("failed to open the queue"), reported }
@@ -211,10 +212,26 @@ fn lost_state_repeats_the_points_that_are_still_on_disk() {
         subject.append(25).await;
         subject.drain().await;
         subject.maintain().await;
-        let disk = subject.disk.with_paths_from(&SimDisk::new(2), |path| path.starts_with("q/state"));
+        let disk = subject.disk.with_paths_from(&SimDisk::new(2), |path| path.starts_with("state"));
         let subject = Subject::open(&runtime, disk, LARGE).await;
         assert_eq!(subject.drain().await, Vec::from_iter(2_000..2_500));
         assert_eq!(subject.status().dropped, 0);
+    });
+}
+
+#[test]
+fn deletion_before_a_new_segment_is_counted_and_fails_no_append() {
+    simulate(1, async |runtime| {
+        let subject = Subject::open(&runtime, SimDisk::new(1), LARGE).await;
+        subject.append(5).await;
+        delete_tree(&subject.disk, "q").await;
+        // No check is due, so the first segment takes five more records.
+        subject.append(20).await;
+        assert_eq!((subject.status().dropped, subject.reported.get()), (1_000, 1_000));
+        subject.maintain().await;
+        let subject = subject.crash(|_| {}).await;
+        assert_eq!(subject.drain().await, Vec::from_iter(1_000..2_500));
+        assert_eq!((subject.status().dropped, subject.reported.get()), (1_000, 0));
     });
 }
 

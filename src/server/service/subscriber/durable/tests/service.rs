@@ -11,7 +11,7 @@ use tidemark_meta::{ClusterMeta, Command, DurableSubscription, Recovery, Subscri
 use tidemark_runtime::sim::{SimMachine, Simulation};
 
 use super::super::DurableSubscriptions;
-use super::chunk;
+use super::{chunk, delete_tree};
 use crate::cores::outbox::{DeliveryState, Lines, Refusal, Submitted};
 use crate::cores::{Cores, CounterValues};
 
@@ -82,8 +82,14 @@ impl Node {
         self.service.backlogs().iter().map(|status| (status.state, status.points)).collect()
     }
 
+    /// Returns the dropped points of each queue, and the counter of all of them.
+    fn dropped(&self) -> (Vec<u64>, u64) {
+        let totals = self.service.backlogs().iter().map(|status| status.dropped).collect();
+        (totals, self.cores.counters().values().subscription_points_dropped)
+    }
+
     fn has_files_of(&self, subscription: u64) -> bool {
-        self.disk.files().iter().any(|(path, _)| path.starts_with(&format!("subscriptions/{subscription}-")))
+        self.disk.files().iter().any(|(path, _)| path.contains(&format!("/{subscription}-")))
     }
 }
 
@@ -157,6 +163,51 @@ fn limit_holds_without_a_sender_and_its_drops_are_counted() {
             (30_000, 2 * status.dropped)
         );
     });
+}
+
+#[test]
+fn queue_that_is_deleted_while_the_node_runs_is_counted_and_starts_again() {
+    for (dir, dropped) in [("subscriptions/5-1", [0, 3]), ("subscriptions", [3, 3])] {
+        simulate(async move |simulation| {
+            let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            assert_eq!(node.write(3).await, Ok(()));
+            node.wait(5).await;
+            delete_tree(&node.disk, dir).await;
+            assert_eq!(node.write(4).await, Ok(()));
+            assert_eq!(node.dropped(), (dropped.to_vec(), dropped.iter().sum()));
+            node.wait(5).await;
+            let node = Node::start(simulation, node.crash(), metadata(5, Some(5)));
+            node.wait(1).await;
+            assert_eq!(node.dropped(), (dropped.to_vec(), 0));
+            assert_eq!(node.backlogs(), dropped.map(|points| (DeliveryState::Paused, 7 - points)));
+        });
+    }
+}
+
+#[test]
+fn queue_that_is_deleted_while_the_node_is_stopped_is_counted_once() {
+    // A crash that leaves no saved point may still have lost some, which counts as one.
+    for (points, is_closed, dropped) in [(3, true, 3), (0, true, 0), (3, false, 3), (0, false, 1)] {
+        simulate(async move |simulation| {
+            let mut node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            for _ in 0..points {
+                assert_eq!(node.write(1).await, Ok(()));
+            }
+            node.wait(5).await;
+            if is_closed {
+                node.service.close().await;
+            }
+            let disk = node.crash();
+            delete_tree(&disk, "subscriptions").await;
+            node = Node::start(simulation, disk, metadata(5, Some(5)));
+            assert_eq!(node.write(4).await, Ok(()));
+            assert_eq!(node.dropped(), (vec![dropped; 2], 2 * dropped));
+            node = Node::start(simulation, node.crash(), metadata(5, Some(5)));
+            node.wait(1).await;
+            assert_eq!(node.dropped(), (vec![dropped; 2], 0));
+            assert_eq!(node.backlogs(), [(DeliveryState::Paused, 4); 2]);
+        });
+    }
 }
 
 #[test]
