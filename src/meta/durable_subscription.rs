@@ -8,7 +8,7 @@ use std::fmt;
 use tidemark_engine::data::binary::{BinaryCodec, Malformed};
 
 /// The log index of the command that created the subscription. Metadata with at least this index that lacks
-/// the id therefore shows that the subscription was dropped, unless a recovery has skipped the index.
+/// the id therefore shows that the subscription was dropped, unless a recovery has come in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriptionId(pub u64);
 

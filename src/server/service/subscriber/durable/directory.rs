@@ -7,6 +7,7 @@ use tidemark_engine::disk::{Disk, remove_engine_files};
 use tidemark_engine::journal::remove_journal;
 use tidemark_meta::{ClusterMeta, SubscriptionId};
 
+use super::saved_state::SavedState;
 use crate::cores::outbox::QueueId;
 
 const DIR: &str = "subscriptions";
@@ -23,21 +24,27 @@ pub(super) enum Standing {
     Current,
     /// The metadata has yet to reach the subscription's creation.
     Unknown,
-    /// A recovery has undone the creation. Nobody has dropped the subscription.
+    /// The subscription has not been seen since a recovery, which may have undone its creation.
     Undone,
     Dropped,
 }
 
-pub(super) fn standing(meta: &ClusterMeta, id: SubscriptionId) -> Standing {
-    if meta.durable_subscription(id).is_some() {
-        Standing::Current
-    } else if meta.index < id.0 {
-        Standing::Unknown
-    } else if meta.recoveries.iter().any(|recovery| recovery.last_entry.1 < id.0 && id.0 <= recovery.index) {
-        Standing::Undone
-    } else {
-        Standing::Dropped
+/// A subscription was dropped only if one history of the metadata has listed it, and later does not. A
+/// recovery starts another history: even its indexes before the recovery may have held other commands.
+pub(super) async fn standing<D: Disk>(disk: &D, meta: &ClusterMeta, id: QueueId) -> Result<Standing> {
+    if meta.durable_subscription(id.subscription).is_some() {
+        return Ok(Standing::Current);
     }
+    if meta.index < id.subscription.0 {
+        return Ok(Standing::Unknown);
+    }
+    let Some(recovery) = meta.recoveries.last().filter(|recovery| id.subscription.0 <= recovery.index) else {
+        return Ok(Standing::Dropped);
+    };
+    let saved = SavedState::open(disk.clone(), state_path(id)).await?;
+    saved.close().await?;
+    let was_listed_since = saved.get().is_some_and(|state| state.opened_at_index >= recovery.index);
+    Ok(if was_listed_since { Standing::Dropped } else { Standing::Undone })
 }
 
 pub(super) fn path(id: QueueId) -> String {

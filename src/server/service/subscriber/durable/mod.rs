@@ -208,7 +208,7 @@ impl<D: Disk> DurableSubscriptions<D> {
             if !self.is_home_of(id) || self.workers.borrow().contains_key(&id) {
                 continue;
             }
-            match directory::standing(&self.cores.view().current(), id.subscription) {
+            match directory::standing(&self.disk, &self.cores.view().current(), id).await? {
                 Standing::Current => {}
                 Standing::Unknown => undecided.push(id.subscription.0),
                 Standing::Undone => tracing::warn!(

@@ -68,8 +68,13 @@ pub(super) struct Queue<D: Disk> {
 }
 
 impl<D: Disk> Queue<D> {
-    /// Opens or creates a queue. `on_drop` is called with the points that are dropped or rejected.
-    pub(super) async fn open(files: Rc<Files<D>>, on_drop: Rc<dyn Fn(u64, DropCause)>) -> Result<Self> {
+    /// Opens or creates a queue at this index of the metadata. `on_drop` is called with the points that are
+    /// dropped or rejected.
+    pub(super) async fn open(
+        files: Rc<Files<D>>,
+        meta_index: u64,
+        on_drop: Rc<dyn Fn(u64, DropCause)>,
+    ) -> Result<Self> {
         let saved_state = SavedState::open(files.disk.clone(), files.state_dir.clone()).await?;
         let saved_end = saved_state.get().unwrap_or_default().end;
         let deletion = match saved_state.get() {
@@ -87,6 +92,7 @@ impl<D: Disk> Queue<D> {
                 State { end, position, sent: position.points, ..State::default() }
             }
         };
+        state.opened_at_index = meta_index;
         // A clean close uses a sequence number for a record without points.
         if state.position.points == end.points {
             state.position = end;

@@ -27,9 +27,11 @@ pub(super) struct State {
     pub rejected: u64,
     /// Whether the queue was closed in this state. Otherwise records may follow `end`.
     pub is_closed: bool,
+    /// The metadata index when the queue was last opened, which shows that its history had the subscription.
+    pub opened_at_index: u64,
 }
 
-binary_struct!(State { end, position, sent, dropped, rejected, is_closed });
+binary_struct!(State { end, position, sent, dropped, rejected, is_closed, opened_at_index });
 
 pub(super) struct SavedState<D: Disk> {
     dir: String,

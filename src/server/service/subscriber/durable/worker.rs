@@ -108,7 +108,8 @@ impl<D: Disk> Worker<D> {
             drops.record(points, describe(cause));
         });
         loop {
-            match Queue::open(Rc::clone(&self.files), Rc::clone(&on_drop)).await {
+            let meta_index = self.cores.view().current().index;
+            match Queue::open(Rc::clone(&self.files), meta_index, Rc::clone(&on_drop)).await {
                 Ok(queue) => {
                     committer.succeed();
                     return Rc::clone(self.queue.get_or_init(|| Rc::new(queue)));

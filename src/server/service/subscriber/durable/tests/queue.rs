@@ -38,7 +38,8 @@ impl Subject {
         let (files, reported) =
             (Files::new(disk.clone(), "q".to_owned(), "state".to_owned(), resources), Rc::new(Cell::new(0)));
         let counter = Rc::clone(&reported);
-        let queue = Queue::open(Rc::new(files), Rc::new(move |points, _| counter.update(|it| it + points)));
+        let queue =
+            Queue::open(Rc::new(files), 1, Rc::new(move |points, _| counter.update(|it| it + points)));
         Self { disk, queue: queue.await.expect("failed to open the queue"), reported }
     }
 

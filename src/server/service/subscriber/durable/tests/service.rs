@@ -224,21 +224,19 @@ fn subscription_with_the_name_of_a_dropped_one_starts_empty() {
     });
 }
 
+/// Returns `meta` of a cluster that was recovered at index 1,000 from a log that ended at `last_index`.
+fn recovered(last_index: u64, meta: ClusterMeta) -> ClusterMeta {
+    let (survivor, kept, removed) = (NodeId(1), Vec::new(), Vec::new());
+    let recovery =
+        Recovery { former_cluster: 1, last_entry: (1, last_index), index: 1_000, survivor, kept, removed };
+    ClusterMeta { recoveries: Arc::new(vec![recovery]), ..meta }
+}
+
 #[test]
 fn queue_is_deleted_only_if_the_metadata_shows_its_drop() {
-    let recovered = |last_index| {
-        let (survivor, kept, removed) = (NodeId(1), Vec::new(), Vec::new());
-        let recovery = Recovery {
-            former_cluster: 1,
-            last_entry: (1, last_index),
-            index: 1_000,
-            survivor,
-            kept,
-            removed,
-        };
-        ClusterMeta { recoveries: Arc::new(vec![recovery]), ..metadata(1_000, None) }
-    };
-    for (later, is_kept) in [(metadata(6, None), false), (recovered(4), true), (recovered(6), false)] {
+    // A survivor's log that goes past the subscription's id may consist of entries that never committed.
+    let without = |last_index| recovered(last_index, metadata(1_000, None));
+    for (later, is_kept) in [(metadata(6, None), false), (without(4), true), (without(6), true)] {
         simulate(async move |simulation| {
             let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
             assert_eq!(node.write(1).await, Ok(()));
@@ -247,6 +245,26 @@ fn queue_is_deleted_only_if_the_metadata_shows_its_drop() {
             assert!(node.has_files_of(5));
             node.install(later).await;
             assert_eq!(node.has_files_of(5), is_kept);
+        });
+    }
+}
+
+#[test]
+fn queue_that_outlives_a_recovery_is_deleted_after_a_later_drop() {
+    for is_stopped in [false, true] {
+        simulate(async move |simulation| {
+            let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            assert_eq!(node.write(1).await, Ok(()));
+            let mut node = Node::start(simulation, node.crash(), recovered(6, metadata(1_000, Some(5))));
+            node.wait(1).await;
+            let dropped = recovered(6, metadata(1_001, None));
+            if is_stopped {
+                node = Node::start(simulation, node.crash(), dropped);
+                node.wait(1).await;
+            } else {
+                node.install(dropped).await;
+            }
+            assert!(!node.has_files_of(5));
         });
     }
 }
