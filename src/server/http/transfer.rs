@@ -22,6 +22,7 @@
 //! that the previous owner returned, if any. `format` is the newest metadata format that the client reads.
 //! `level` is its feature level. Release b23b4cde sends no `level`, and reads level 4. Earlier releases send
 //! neither `import` nor `format`, and read format 3. `users=0` leaves out the users and their tokens.
+//! The creation of a durable subscription returns a list of warnings after the ID.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ use crate::cluster::repair::backup_source::{self, ImportRequest, ReplicaError};
 use crate::cores::{CoreReply, CoreRequest, FileRequest};
 use crate::error::{ApiError, ErrorKind};
 use crate::service::continuous_query;
+use crate::statement::subscription::{check_all_nodes_are_up, wait_for_all_nodes};
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -224,6 +226,7 @@ impl Http {
             }
             Command::CreateDurableSubscription { destinations, .. } => {
                 WriteUrl::parse_all(destinations).map_err(ApiError::bad_request)?;
+                return self.create_durable_subscription(command).await;
             }
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }
@@ -242,6 +245,14 @@ impl Http {
         }
         let outcome = self.cores.propose(command).await.map_err(command_error)?;
         Ok(binary::encode(&outcome.id))
+    }
+
+    /// Takes the same precautions as `CREATE SUBSCRIPTION`, and returns its warnings after the ID.
+    async fn create_durable_subscription(&self, command: Command) -> Result<Vec<u8>> {
+        let environment = self.executor.environment();
+        check_all_nodes_are_up(environment).map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let outcome = self.cores.propose(command).await.map_err(command_error)?;
+        Ok(binary::encode(&(outcome.id, wait_for_all_nodes(environment).await)))
     }
 
     /// Reads a body, and reserves the memory for decoding and forwarding it.

@@ -16,7 +16,7 @@ pub(crate) mod node_environment;
 pub(crate) mod node_status;
 pub(crate) mod normalize;
 mod statistics;
-mod subscription;
+pub(crate) mod subscription;
 mod token;
 mod user;
 pub(crate) mod user_usage;

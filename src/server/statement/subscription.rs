@@ -23,7 +23,11 @@ pub(super) async fn create(
     if is_durable {
         WriteUrl::parse_all(&destinations).map_err(QueryError::statement)?;
         let command = Command::CreateDurableSubscription { database, retention_policy, name, destinations };
-        create_on_all_nodes(environment, command, sink).await?;
+        check_all_nodes_are_up(environment)?;
+        ddl::propose(environment, command).await?;
+        for warning in wait_for_all_nodes(environment).await {
+            sink.message("warning", &warning).await?;
+        }
         return warn_of_unknown_parameters(&create.destinations, sink).await;
     }
     if let Some(url) = destinations.iter().find(|url| !is_plain_url(url)) {
@@ -70,12 +74,9 @@ fn is_plain_url(url: &str) -> bool {
         && port.parse::<u16>().is_ok()
 }
 
-/// A node that is cut off may go on accepting writes, and queues them only once it knows the subscription.
-async fn create_on_all_nodes(
-    environment: &impl Environment,
-    command: Command,
-    sink: &mut dyn ResultSink,
-) -> Result<()> {
+/// Precedes the creation of a durable subscription. A node that is cut off may go on accepting writes, and
+/// queues them only once it knows the subscription.
+pub(crate) fn check_all_nodes_are_up(environment: &impl Environment) -> Result<()> {
     let meta = environment.meta();
     // During an upgrade, the proposal fails with a better reason.
     if meta.supports(Feature::DurableSubscriptions)
@@ -86,15 +87,19 @@ async fn create_on_all_nodes(
             node_name(&meta, node.id)
         )));
     }
-    ddl::propose(environment, command).await?;
-    for node in environment.wait_for_members().await {
-        let warning = format!(
+    Ok(())
+}
+
+/// Follows the creation of a durable subscription. Returns a warning for each node that does not confirm it.
+pub(crate) async fn wait_for_all_nodes(environment: &impl Environment) -> Vec<String> {
+    let meta = environment.meta();
+    let warning = |node| {
+        format!(
             "node {} has not confirmed the subscription: it forwards writes only once it has caught up",
             node_name(&meta, node)
-        );
-        sink.message("warning", &warning).await?;
-    }
-    Ok(())
+        )
+    };
+    environment.wait_for_members().await.into_iter().map(warning).collect()
 }
 
 pub(super) async fn alter(

@@ -125,7 +125,15 @@ impl AdminClient {
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
     pub(crate) fn propose(&self, command: &Command) -> Result<u64> {
-        decode_response(&self.post("catalogue", &[], &encode_command(command))?)
+        let response = self.post("catalogue", &[], &encode_command(command))?;
+        let Command::CreateDurableSubscription { name, .. } = command else {
+            return decode_response(&response);
+        };
+        let (id, warnings): (u64, Vec<String>) = decode_response(&response)?;
+        for warning in warnings {
+            errln!("warning: subscription {name}: {warning}");
+        }
+        Ok(id)
     }
 
     /// Makes one short attempt to commit a command that a backup can do without.

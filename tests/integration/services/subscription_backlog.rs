@@ -81,6 +81,23 @@ fn restore_creates_the_subscription_with_an_empty_queue() {
 }
 
 #[test]
+fn restore_creates_no_subscription_while_a_node_is_down() {
+    let ([first, second, mut third], center) = (three_nodes(), Node::start(""));
+    wait_for_three_voters([&first, &second, &third]);
+    let (source, repository) = (Node::start(""), Repository::new());
+    execute(&source, "CREATE DATABASE d");
+    execute(&source, &subscription("CREATE", &center));
+    repository.snapshot(&source, "");
+    third.stop();
+    // The statement fails in any case, because the database is missing.
+    let refusal = "every node must learn of a durable subscription";
+    first.client().query_until("", &subscription("CREATE", &center), refusal);
+
+    repository.restore(&first, "-subscriptions create").prints(refusal);
+    assert!(!execute(&first, "SHOW SUBSCRIPTIONS").contains("DURABLE"));
+}
+
+#[test]
 fn decommission_waits_for_the_backlog() {
     let (first, center) = (Node::start_member(""), Node::start(""));
     let mut second = Node::start_member(&first.bind_address);

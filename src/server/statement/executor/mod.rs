@@ -186,6 +186,10 @@ impl Executor {
         self.0.peers.nodes()
     }
 
+    pub(crate) fn environment(&self) -> &NodeEnvironment {
+        &self.0.environment
+    }
+
     /// Notifies the executor that this core has newer cluster metadata.
     pub fn meta_changed(&self) {
         self.0.usage.prune(&self.0.cores.view().current().users);
