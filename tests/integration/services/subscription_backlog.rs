@@ -112,6 +112,7 @@ fn decommission_waits_for_the_backlog() {
     let command = format!("decommission {}", second.bind_address);
     let reason = "subscription up of d.autogen to deliver its backlog";
     wait_for_answer(&first, &format!("{command} -no-wait"), 0, reason);
+    wait_for_answer(&first, &format!("{command} -no-wait"), 0, "give up this node's backlog: stop the node");
     second.kill();
     second.spawn();
     wait_for_answer(&first, &format!("{command} -no-wait"), 0, reason);

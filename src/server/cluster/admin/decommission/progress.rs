@@ -80,7 +80,9 @@ fn describe(meta: &ClusterMeta, obstacle: &Obstacle) -> String {
         }
         Obstacle::LatePoints => "the continuous queries to collect its late points".to_owned(),
         Obstacle::Subscription(id) => format!(
-            "subscription {} to deliver its backlog; see SHOW SUBSCRIPTION BACKLOG",
+            "subscription {} to deliver its backlog; see SHOW SUBSCRIPTION BACKLOG, and correct any error \
+             that it shows, or give up this node's backlog: stop the node and run `tidemarkd cluster remove \
+             -force`",
             meta.subscription_name(*id)
         ),
     }
