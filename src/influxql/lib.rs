@@ -35,7 +35,7 @@ pub use parameter::{Parameter, Parameters};
 pub use parser::{check_size, parse_expr, parse_query, parse_query_within, parse_statement};
 pub use points::PointQuery;
 pub use redact::{
-    REDACTED, TOKEN_DIGITS, TOKEN_PREFIX, find_token_secrets, has_secret_clause,
+    REDACTED, TOKEN_DIGITS, TOKEN_PREFIX, destination_path_prefix, find_token_secrets, has_secret_clause,
     is_public_destination_parameter, is_secret_parameter, is_token_secret, redact_destination,
     redact_passwords, redact_query, redact_tokens, redact_url,
 };

@@ -95,8 +95,8 @@ pub fn redact_url(url: &str) -> String {
     redact_ranges(url, url_secrets(url, 0..url.len()).into_iter().chain(token_secrets(url)).collect())
 }
 
-/// Like [`redact_url`], for a subscription's destination. Another server may take a secret in any parameter,
-/// and the port is optional, so everything that is not known to be harmless is redacted.
+/// Like [`redact_url`], for a subscription's destination. A proxy may take a secret in the path or in any
+/// parameter, and the port is optional, so everything that is not known to be harmless is redacted.
 pub fn redact_destination(url: &str) -> String {
     redact_ranges(
         url,
@@ -107,6 +107,13 @@ pub fn redact_destination(url: &str) -> String {
 /// Returns whether a parameter of a subscription's destination is known to hold no secret.
 pub fn is_public_destination_parameter(name: &str) -> bool {
     matches!(name, "db" | "rp" | "bucket" | "org" | "u" | "consistency")
+}
+
+/// Returns the part of a destination's path before InfluxDB's write endpoint. It may hold a secret.
+pub fn destination_path_prefix(path: &str) -> &str {
+    let path = path.trim_end_matches('/');
+    let endpoints = ["/api/v3/write_lp", "/api/v2/write", "/write"];
+    endpoints.into_iter().find_map(|endpoint| path.strip_suffix(endpoint)).unwrap_or(path)
 }
 
 /// Returns whether a URL parameter holds a secret. The server reads only `p`, but clients guess other names.
@@ -189,6 +196,12 @@ fn destination_url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     if let Some(end) = rest.rfind('@') {
         let user = rest[..end].split_once(':').filter(|(user, _)| !user.contains(['/', '?', '#']));
         secrets.push(start + user.map_or(0, |(user, _)| user.len() + 1)..start + end);
+    }
+    let host_start = rest.rfind('@').map_or(0, |at| at + 1);
+    let address = rest[host_start..].split('?').next().unwrap_or_default();
+    if let Some(slash) = address.find('/') {
+        let path_start = start + host_start + slash;
+        secrets.push(path_start + 1..path_start + destination_path_prefix(&address[slash..]).len());
     }
     if let Some((before, query)) = rest.split_once('?') {
         let mut at = start + before.len() + 1;
@@ -461,6 +474,7 @@ mod tests {
             (&format!("{create} 'https://"), "ab/cd==", "@h"),
             (&format!("{create} https://"), "ab/cd==", "@h"),
             ("ALTER SUBSCRIPTION s ON d.r DESTINATIONS ALL 'http://h?db=d&sig=", "x", "'"),
+            (&format!("{create} 'http://h/"), "x", "/write' DURABLE"),
             ("CREATE USER a WITH ", "\"x\"", ""),
             ("SET PASSWD FOR \"a\" = ", "\"x\"", ""),
             ("connect https://me:", "x", "@h:8086 now"),
@@ -535,6 +549,10 @@ mod tests {
             ("https://ab/c:d@h", "https://*@h"),
             ("https://h?api_key=x&db=d&auth=y=&z", "https://h?api_key=*&db=d&auth=*&*"),
             ("https://h?key=x@y", "https://*"),
+            ("https://h:1/in/x?db=a/b", "https://h:1/*?db=a/b"),
+            ("https://t@h/x/api/v3/write_lp", "https://*@h/*/api/v3/write_lp"),
+            ("https://h/x/write/", "https://h/*/write/"),
+            ("https://h/", "https://h/"),
         ] {
             assert_eq!(redact_destination(url), expected.replace('*', REDACTED));
         }

@@ -12,7 +12,7 @@ use std::net::Ipv6Addr;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use tidemark_influxql::{REDACTED, is_public_destination_parameter, redact_tokens};
+use tidemark_influxql::{REDACTED, destination_path_prefix, is_public_destination_parameter, redact_tokens};
 use tidemark_runtime::PlainError;
 
 use crate::DurableSubscription;
@@ -100,7 +100,7 @@ impl WriteUrl {
             }
         }
         let authorization = parse_credentials(credentials)?;
-        let secrets = secrets(credentials, authorization.as_deref(), &parameters);
+        let secrets = secrets(credentials, authorization.as_deref(), &path, &parameters);
         let port = port.unwrap_or(default_port(is_https));
         Ok(Self { is_https, host, port, authorization, endpoint, path, parameters, secrets })
     }
@@ -202,20 +202,22 @@ fn parse_credentials(credentials: &str) -> Result<Option<String>, PlainError> {
     Ok((!token.is_empty()).then(|| format!("Token {token}")))
 }
 
-fn secrets(credentials: &str, authorization: Option<&str>, parameters: &[String]) -> Vec<String> {
+fn secrets(credentials: &str, authorization: Option<&str>, path: &str, parameters: &[String]) -> Vec<String> {
     let password = credentials.split_once(':').map_or(credentials, |(_, password)| password);
     let header = authorization.and_then(|value| value.split_once(' ')).map(|(_, secret)| secret);
     let values = parameters.iter().filter_map(|parameter| match parameter.split_once('=') {
         Some((name, value)) => (!is_public_destination_parameter(name)).then_some(value),
         None => Some(parameter.as_str()),
     });
-    let forms = [password].into_iter().chain(header).chain(values).flat_map(|secret| {
-        let decoded = decode(secret);
-        // Some JSON encoders escape slashes.
-        let (in_json, in_url) =
-            (decoded.replace('/', "\\/"), utf8_percent_encode(&decoded, ESCAPED).to_string());
-        [secret.to_owned(), decoded, in_json, in_url]
-    });
+    let forms = [password, destination_path_prefix(path)].into_iter().chain(header).chain(values).flat_map(
+        |secret| {
+            let decoded = decode(secret);
+            // Some JSON encoders escape slashes.
+            let (in_json, in_url) =
+                (decoded.replace('/', "\\/"), utf8_percent_encode(&decoded, ESCAPED).to_string());
+            [secret.to_owned(), decoded, in_json, in_url]
+        },
+    );
     let mut secrets = Vec::from_iter(forms.filter(|secret| !secret.is_empty()));
     secrets.sort_by_key(|secret| Reverse(secret.len()));
     secrets.dedup();
@@ -297,6 +299,7 @@ mod tests {
             ("http://a%2Fb@h", "é a/b, a\\/b, a%2Fb", "é #, #, #"),
             ("http://me:p%40ss@h", "me: p@ss, Basic bWU6cEBzcw==", "me: #, Basic #"),
             ("http://h?db=d1&sig=E&key=E2&bare", "db=d1&sig=E&key=E2&bare", "db=d1&sig=#&key=#&#"),
+            ("http://h/in/x", "Cannot POST /in/x/write", "Cannot POST #/write"),
             ("http://me:@h?p=", "no secret", "no secret"),
         ] {
             assert_eq!(parse(url).redact(text), expected.replace('#', REDACTED));
