@@ -1,17 +1,22 @@
 //! The directories of the queues, and the evidence on which one is deleted.
 
+use std::collections::BTreeSet;
+
 use tidemark_engine::Result;
 use tidemark_engine::disk::{Disk, remove_engine_files};
 use tidemark_engine::journal::remove_journal;
 use tidemark_meta::{ClusterMeta, SubscriptionId};
 
+use super::saved_state::SavedState;
 use crate::cores::outbox::QueueId;
 
 const DIR: &str = "subscriptions";
 
-/// The journals in a queue's directory.
+/// The states are kept apart from the records, so that they can tell what a deleted queue held.
+const STATE_DIR: &str = "subscription-state";
+
+/// The journal in a queue's directory.
 pub(super) const RECORDS: &str = "queue";
-pub(super) const STATE: &str = "state";
 
 /// What the metadata says about a queue on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,43 +24,52 @@ pub(super) enum Standing {
     Current,
     /// The metadata has yet to reach the subscription's creation.
     Unknown,
-    /// A recovery has undone the creation. Nobody has dropped the subscription.
+    /// The subscription has not been seen since a recovery, which may have undone its creation.
     Undone,
     Dropped,
 }
 
-pub(super) fn standing(meta: &ClusterMeta, id: SubscriptionId) -> Standing {
-    if meta.durable_subscription(id).is_some() {
-        Standing::Current
-    } else if meta.index < id.0 {
-        Standing::Unknown
-    } else if meta.recoveries.iter().any(|recovery| recovery.last_entry.1 < id.0 && id.0 <= recovery.index) {
-        Standing::Undone
-    } else {
-        Standing::Dropped
+/// A subscription was dropped only if one history of the metadata has listed it, and later does not. A
+/// recovery starts another history: even its indexes before the recovery may have held other commands.
+pub(super) async fn standing<D: Disk>(disk: &D, meta: &ClusterMeta, id: QueueId) -> Result<Standing> {
+    if meta.durable_subscription(id.subscription).is_some() {
+        return Ok(Standing::Current);
     }
+    if meta.index < id.subscription.0 {
+        return Ok(Standing::Unknown);
+    }
+    let Some(recovery) = meta.recoveries.last().filter(|recovery| id.subscription.0 <= recovery.index) else {
+        return Ok(Standing::Dropped);
+    };
+    let saved = SavedState::open(disk.clone(), state_path(id)).await?;
+    saved.close().await?;
+    let was_listed_since = saved.get().is_some_and(|state| state.opened_at_index >= recovery.index);
+    Ok(if was_listed_since { Standing::Dropped } else { Standing::Undone })
 }
 
 pub(super) fn path(id: QueueId) -> String {
     format!("{DIR}/{}-{}", id.subscription, id.destination)
 }
 
-/// Returns the queues on disk. Other entries are ignored.
-pub(super) async fn list<D: Disk>(disk: &D) -> Result<Vec<QueueId>> {
+pub(super) fn state_path(id: QueueId) -> String {
+    format!("{STATE_DIR}/{}-{}", id.subscription, id.destination)
+}
+
+/// Returns the queues that have records or a state on disk. Other entries are ignored.
+pub(super) async fn list<D: Disk>(disk: &D) -> Result<BTreeSet<QueueId>> {
     let parse = |name: &str| {
         let (subscription, destination) = name.split_once('-')?;
         let subscription = SubscriptionId(subscription.parse().ok()?);
         let id = QueueId { subscription, destination: destination.parse().ok()? };
         (path(id) == format!("{DIR}/{name}")).then_some(id)
     };
-    let entries = disk.list(DIR).await?;
+    let entries = [disk.list(DIR).await?, disk.list(STATE_DIR).await?].concat();
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| parse(&entry.name)).collect())
 }
 
 /// Removes a closed queue. Foreign files are left in place.
 pub(super) async fn remove<D: Disk>(disk: &D, id: QueueId) -> Result<()> {
-    for journal in [RECORDS, STATE] {
-        remove_journal(disk, &format!("{}/{journal}", path(id))).await?;
-    }
-    remove_engine_files(disk, &path(id), |_| false).await.map(drop)
+    remove_journal(disk, &format!("{}/{RECORDS}", path(id))).await?;
+    remove_engine_files(disk, &path(id), |_| false).await?;
+    remove_journal(disk, &state_path(id)).await.map(drop)
 }

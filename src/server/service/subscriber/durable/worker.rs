@@ -108,7 +108,8 @@ impl<D: Disk> Worker<D> {
             drops.record(points, describe(cause));
         });
         loop {
-            match Queue::open(Rc::clone(&self.files), Rc::clone(&on_drop)).await {
+            let meta_index = self.cores.view().current().index;
+            match Queue::open(Rc::clone(&self.files), meta_index, Rc::clone(&on_drop)).await {
                 Ok(queue) => {
                     committer.succeed();
                     return Rc::clone(self.queue.get_or_init(|| Rc::new(queue)));
@@ -190,6 +191,11 @@ fn describe(cause: DropCause) -> &'static str {
     match cause {
         DropCause::Limit => "the queue is full; see [subscriber] durable-queue-size",
         DropCause::Corruption => "the queue is corrupt",
+        DropCause::Deletion => "the queue's directory was deleted",
+        DropCause::DeletionAfterCrash => {
+            "the queue's directory was deleted after a crash; it held an unknown number of points, which may \
+             exceed this count"
+        }
         DropCause::Rejected => "the destination rejected them",
         DropCause::Unsendable => "line protocol cannot express them",
     }

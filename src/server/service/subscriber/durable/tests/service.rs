@@ -11,7 +11,7 @@ use tidemark_meta::{ClusterMeta, Command, DurableSubscription, Recovery, Subscri
 use tidemark_runtime::sim::{SimMachine, Simulation};
 
 use super::super::DurableSubscriptions;
-use super::chunk;
+use super::{chunk, delete_tree};
 use crate::cores::outbox::{DeliveryState, Lines, Refusal, Submitted};
 use crate::cores::{Cores, CounterValues};
 
@@ -82,8 +82,14 @@ impl Node {
         self.service.backlogs().iter().map(|status| (status.state, status.points)).collect()
     }
 
+    /// Returns the dropped points of each queue, and the counter of all of them.
+    fn dropped(&self) -> (Vec<u64>, u64) {
+        let totals = self.service.backlogs().iter().map(|status| status.dropped).collect();
+        (totals, self.cores.counters().values().subscription_points_dropped)
+    }
+
     fn has_files_of(&self, subscription: u64) -> bool {
-        self.disk.files().iter().any(|(path, _)| path.starts_with(&format!("subscriptions/{subscription}-")))
+        self.disk.files().iter().any(|(path, _)| path.contains(&format!("/{subscription}-")))
     }
 }
 
@@ -160,6 +166,51 @@ fn limit_holds_without_a_sender_and_its_drops_are_counted() {
 }
 
 #[test]
+fn queue_that_is_deleted_while_the_node_runs_is_counted_and_starts_again() {
+    for (dir, dropped) in [("subscriptions/5-1", [0, 3]), ("subscriptions", [3, 3])] {
+        simulate(async move |simulation| {
+            let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            assert_eq!(node.write(3).await, Ok(()));
+            node.wait(5).await;
+            delete_tree(&node.disk, dir).await;
+            assert_eq!(node.write(4).await, Ok(()));
+            assert_eq!(node.dropped(), (dropped.to_vec(), dropped.iter().sum()));
+            node.wait(5).await;
+            let node = Node::start(simulation, node.crash(), metadata(5, Some(5)));
+            node.wait(1).await;
+            assert_eq!(node.dropped(), (dropped.to_vec(), 0));
+            assert_eq!(node.backlogs(), dropped.map(|points| (DeliveryState::Paused, 7 - points)));
+        });
+    }
+}
+
+#[test]
+fn queue_that_is_deleted_while_the_node_is_stopped_is_counted_once() {
+    // A crash that leaves no saved point may still have lost some, which counts as one.
+    for (points, is_closed, dropped) in [(3, true, 3), (0, true, 0), (3, false, 3), (0, false, 1)] {
+        simulate(async move |simulation| {
+            let mut node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            for _ in 0..points {
+                assert_eq!(node.write(1).await, Ok(()));
+            }
+            node.wait(5).await;
+            if is_closed {
+                node.service.close().await;
+            }
+            let disk = node.crash();
+            delete_tree(&disk, "subscriptions").await;
+            node = Node::start(simulation, disk, metadata(5, Some(5)));
+            assert_eq!(node.write(4).await, Ok(()));
+            assert_eq!(node.dropped(), (vec![dropped; 2], 2 * dropped));
+            node = Node::start(simulation, node.crash(), metadata(5, Some(5)));
+            node.wait(1).await;
+            assert_eq!(node.dropped(), (vec![dropped; 2], 0));
+            assert_eq!(node.backlogs(), [(DeliveryState::Paused, 4); 2]);
+        });
+    }
+}
+
+#[test]
 fn subscription_with_the_name_of_a_dropped_one_starts_empty() {
     simulate(async |simulation| {
         let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
@@ -173,21 +224,19 @@ fn subscription_with_the_name_of_a_dropped_one_starts_empty() {
     });
 }
 
+/// Returns `meta` of a cluster that was recovered at index 1,000 from a log that ended at `last_index`.
+fn recovered(last_index: u64, meta: ClusterMeta) -> ClusterMeta {
+    let (survivor, kept, removed) = (NodeId(1), Vec::new(), Vec::new());
+    let recovery =
+        Recovery { former_cluster: 1, last_entry: (1, last_index), index: 1_000, survivor, kept, removed };
+    ClusterMeta { recoveries: Arc::new(vec![recovery]), ..meta }
+}
+
 #[test]
 fn queue_is_deleted_only_if_the_metadata_shows_its_drop() {
-    let recovered = |last_index| {
-        let (survivor, kept, removed) = (NodeId(1), Vec::new(), Vec::new());
-        let recovery = Recovery {
-            former_cluster: 1,
-            last_entry: (1, last_index),
-            index: 1_000,
-            survivor,
-            kept,
-            removed,
-        };
-        ClusterMeta { recoveries: Arc::new(vec![recovery]), ..metadata(1_000, None) }
-    };
-    for (later, is_kept) in [(metadata(6, None), false), (recovered(4), true), (recovered(6), false)] {
+    // A survivor's log that goes past the subscription's id may consist of entries that never committed.
+    let without = |last_index| recovered(last_index, metadata(1_000, None));
+    for (later, is_kept) in [(metadata(6, None), false), (without(4), true), (without(6), true)] {
         simulate(async move |simulation| {
             let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
             assert_eq!(node.write(1).await, Ok(()));
@@ -196,6 +245,26 @@ fn queue_is_deleted_only_if_the_metadata_shows_its_drop() {
             assert!(node.has_files_of(5));
             node.install(later).await;
             assert_eq!(node.has_files_of(5), is_kept);
+        });
+    }
+}
+
+#[test]
+fn queue_that_outlives_a_recovery_is_deleted_after_a_later_drop() {
+    for is_stopped in [false, true] {
+        simulate(async move |simulation| {
+            let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
+            assert_eq!(node.write(1).await, Ok(()));
+            let mut node = Node::start(simulation, node.crash(), recovered(6, metadata(1_000, Some(5))));
+            node.wait(1).await;
+            let dropped = recovered(6, metadata(1_001, None));
+            if is_stopped {
+                node = Node::start(simulation, node.crash(), dropped);
+                node.wait(1).await;
+            } else {
+                node.install(dropped).await;
+            }
+            assert!(!node.has_files_of(5));
         });
     }
 }
