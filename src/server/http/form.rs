@@ -1,4 +1,4 @@
-//! Reads the parameters of a URL or a form.
+//! Reads the parameters of a URL or a form. A body of InfluxQL counts as a form with only `q`.
 //!
 //! A form may contain the credentials. Unless the URL or a header has valid ones, it is charged to the pool
 //! for anonymous requests until it has been authenticated.
@@ -30,13 +30,19 @@ const FREE_PARAMETERS_MAX: usize = 64;
 pub(super) enum FormKind {
     UrlEncoded,
     Multipart { boundary: String },
+    InfluxQl,
 }
 
 impl FormKind {
-    fn of(content_type: &str) -> Option<Self> {
+    fn of(head: &Head) -> Option<Self> {
+        let content_type = head.header(CONTENT_TYPE);
         let kind = content_type.split(';').next().unwrap_or_default().trim();
         if kind.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
             return Some(Self::UrlEncoded);
+        }
+        // As in InfluxDB 2, a query in the URL takes precedence over such a body.
+        if kind.eq_ignore_ascii_case("application/vnd.influxql") {
+            return head.parameters.get("q").is_empty().then_some(Self::InfluxQl);
         }
         kind.eq_ignore_ascii_case("multipart/form-data").then(|| {
             let boundary = content_type.split("boundary=").nth(1).unwrap_or_default().trim_matches('"');
@@ -49,6 +55,7 @@ impl FormKind {
         let separators = match self {
             Self::UrlEncoded => memchr::memchr_iter(b'&', text).count(),
             Self::Multipart { boundary } => memchr::memmem::find_iter(text, &format!("--{boundary}")).count(),
+            Self::InfluxQl => 0,
         };
         if separators > PARAMETERS_MAX && text.len() > INLINE_PARSE_BYTES_MAX {
             return Err(ApiError::bad_request(format!("more than {PARAMETERS_MAX} parameters")));
@@ -67,6 +74,11 @@ impl FormKind {
         match self {
             Self::UrlEncoded => Parameters::parse(&lossy(text)),
             Self::Multipart { boundary } => parse_multipart(text, boundary),
+            Self::InfluxQl => {
+                let mut parameters = Parameters::default();
+                parameters.push("q", lossy(text).into_owned());
+                parameters
+            }
         }
     }
 }
@@ -129,7 +141,7 @@ impl Http {
         body: RequestBody,
         memory: &mut Reservation,
     ) -> Result<Option<Parameters>, ApiError> {
-        let Some(kind) = FormKind::of(head.header(CONTENT_TYPE)) else { return Ok(None) };
+        let Some(kind) = FormKind::of(head) else { return Ok(None) };
         let length = content_length(&head.parts.headers).unwrap_or(INLINE_PARSE_BYTES_MAX as u64);
         let claim = expected_claim(memory, length);
         let body = body.with_headroom(claim.saturating_sub(length));

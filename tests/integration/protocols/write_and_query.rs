@@ -19,6 +19,23 @@ fn written_points_can_be_queried() {
     );
 }
 
+#[test]
+fn body_of_influxql_is_the_query_unless_the_url_has_one() {
+    let node = Node::start("");
+    let check = |parameters: &str, content_type: &str, body: &str, status: u16, expected: &str| {
+        let (path, headers) = (format!("/query?{parameters}"), [("Content-Type", content_type)]);
+        let reply = node.client().request("POST", &path, &headers, body.as_bytes());
+        assert!(reply.status == status && reply.body.contains(expected), "{path} {body}: {reply:?}");
+    };
+    let influxql = "application/vnd.influxql";
+    check("", influxql, "CREATE DATABASE \"a+b&c=%41\";\nSHOW DATABASES", 200, "a+b");
+    check("", "Application/vnd.influxql; charset=utf-8", "SHOW DATABASES", 200, "c=%41");
+    check("q=SHOW+DATABASES", influxql, "not a query", 200, "databases");
+    check("readonly=true", influxql, "CREATE DATABASE e", 403, "error");
+    check("", influxql, "", 400, "missing required parameter");
+    check("", "text/plain", "SHOW DATABASES", 400, "missing required parameter");
+}
+
 /// Clients match on these statuses and messages.
 #[test]
 fn write_errors_match_influxdb() {
