@@ -260,3 +260,25 @@ fn time_format_overrides_epoch_in_every_format() {
     }
     send(&client, &format!("GET {path}&time_format=iso"), "", 400);
 }
+
+/// `docs/reference/compatibility.md` lists these cases.
+#[test]
+fn v2_routes_differ_from_influxdb_2_as_documented() {
+    let node = Node::start(ONE_CORE);
+    let client = &node.client();
+    send(client, "POST /api/v2/buckets", json!({"name": "db"}), 201);
+    let bucket = send(client, "POST /api/v2/buckets", json!({"name": "db"}), 201);
+    let id = encode(bucket["id"].as_str().expect("no ID"));
+    send(client, &format!("PATCH /api/v2/buckets/{id}"), json!({"name": "yard"}), 400);
+
+    let write = "POST /api/v2/write?bucket=db";
+    send(client, write, "m,version=1.5 v=1 1", 204);
+    send(client, write, "m v=true 2\nm v=3 3", 400);
+    send(client, write, "m v=4 4\nm v=", 400);
+    for (predicate, status) in [("version=1.5", 400), ("version=-1", 400), ("version=\"1.5\"", 204)] {
+        let body =
+            json!({"start": "1970-01-01T00:00:00Z", "stop": "1971-01-01T00:00:00Z", "predicate": predicate});
+        send(client, "POST /api/v2/delete?bucket=db", body, status);
+    }
+    assert_eq!(rows(client, "SELECT v FROM m"), json!([[3, 3], [4, 4]]));
+}
