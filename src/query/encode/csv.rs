@@ -81,7 +81,7 @@ impl CsvEncoder {
             }
             self.has_output = true;
             self.out.extend_from_slice(b"error\n");
-            put_text(&mut self.out, error.as_bytes());
+            put_text(&mut self.out, &escape_for_spreadsheet(self.options, error.as_bytes()));
             self.out.push(b'\n');
         }
     }
@@ -124,17 +124,33 @@ fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>
     }
 }
 
-/// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it.
+/// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it, and likewise each formula in
+/// it.
+///
+/// A spreadsheet that splits lines at semicolons or tabs ignores our quotes, because they are not at the
+/// start of its cells. It starts a new cell at each such character, and at each line break.
 fn escape_for_spreadsheet(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
-    if options.is_for_spreadsheet && (is_formula(text) || looks_numeric(text)) {
-        Cow::Owned([b"'", text].concat())
-    } else {
-        Cow::Borrowed(text)
+    if !options.is_for_spreadsheet {
+        return Cow::Borrowed(text);
     }
+    let cells = text.split_inclusive(|byte| matches!(byte, b';' | b'\t' | b'\r' | b'\n'));
+    let needs_prefix = matches!(text.first(), Some(b'\t' | b'\r')) || looks_numeric(text);
+    if !needs_prefix && !cells.clone().any(is_formula) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = Vec::with_capacity(text.len() + 1);
+    for cell in cells {
+        if is_formula(cell) || needs_prefix && escaped.is_empty() {
+            escaped.push(b'\'');
+        }
+        escaped.extend_from_slice(cell);
+    }
+    Cow::Owned(escaped)
 }
 
-fn is_formula(text: &[u8]) -> bool {
-    matches!(text.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r'))
+/// Skips leading spaces and quotes, which a spreadsheet may remove.
+fn is_formula(cell: &[u8]) -> bool {
+    matches!(cell.iter().find(|byte| !matches!(byte, b' ' | b'"')), Some(b'=' | b'+' | b'-' | b'@'))
 }
 
 /// Returns whether `text` could be read as a number, date or time. A spreadsheet would drop digits from
@@ -239,12 +255,27 @@ mod tests {
     fn only_ambiguous_strings_get_an_apostrophe() {
         let options = Options { format: Format::Csv, is_for_spreadsheet: true, ..Options::default() };
         for text in
-            ["=1+1", "+1", "-1", "@x", "\t=1", "007", "16.10", "1e5", "2016-01-02", "12:30", "1/2", "5 %"]
+            ["=1+1", "+1", "-1", "@x", "\tx", "007", "16.10", "1e5", "2016-01-02", "12:30", "1/2", "5 %"]
         {
             assert_eq!(escape_for_spreadsheet(options, text.as_bytes()), format!("'{text}").as_bytes());
         }
         for text in ["", "a", "10.0.0.1", "eu-west-1", "5 GB", "v1.2", "e", "1f3a", "a=b", "Øre 5"] {
             assert_eq!(escape_for_spreadsheet(options, text.as_bytes()), text.as_bytes());
+        }
+    }
+
+    #[test]
+    fn formulas_after_other_separators_get_an_apostrophe() {
+        let options = Options { format: Format::Csv, is_for_spreadsheet: true, ..Options::default() };
+        for (text, expected) in [
+            ("a;=1+1;b", "a;'=1+1;b"),
+            ("=1;;@x;", "'=1;;'@x;"),
+            ("a\t+1\r\n-1", "a\t'+1\r\n'-1"),
+            ("\t=1", "'\t'=1"),
+            ("a; \"=1", "a;' \"=1"),
+            ("a;b=1; c\r\n", "a;b=1; c\r\n"),
+        ] {
+            assert_eq!(escape_for_spreadsheet(options, text.as_bytes()), expected.as_bytes(), "{text:?}");
         }
     }
 
