@@ -105,7 +105,7 @@ fn put_time(out: &mut Vec<u8>, options: Options, time: i64, zone: Option<Zone>) 
         return put_rfc3339(out, time, zone);
     }
     if options.is_for_spreadsheet && options.epoch.is_none() {
-        put_local_time(out, time, zone, b' ');
+        put_local_time(out, time, zone.or(options.spreadsheet_zone), b' ');
         return;
     }
     put_integer(out, options.epoch.map_or(time, |epoch| time / epoch.unit_ns));

@@ -1,5 +1,7 @@
 //! The request parameters that determine how a response is encoded.
 
+use tidemark_calendar::time_zone::Zone;
+
 /// The format of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -73,4 +75,6 @@ pub struct Options {
     pub row_max: usize,
     /// Adapts CSV output for spreadsheet applications. See [`super::csv`].
     pub is_for_spreadsheet: bool,
+    /// The zone of a spreadsheet's dates, for statements without `tz()`. `None` is UTC.
+    pub spreadsheet_zone: Option<Zone>,
 }

@@ -43,8 +43,8 @@ const KNOWN_PARAMETERS: &[&str] = &[
     "db", "q", "u", "p", "rp", "precision", "consistency", "epoch", "chunked", "chunk_size", "params",
     "pretty", "org", "orgID", "bucket", "bucketID", "accept_partial", "action", "after", "async", "clock",
     "cursor", "deprecated", "for", "force", "format", "group", "id", "import", "length", "limit", "name",
-    "no_sync", "node", "offset", "readonly", "report", "seconds", "shard", "since", "spreadsheet", "suspect",
-    "time", "time_format", "unsigned", "users", "verbose",
+    "no_sync", "node", "offset", "readonly", "report", "seconds", "shard", "since", "spreadsheet",
+    "spreadsheet_tz", "suspect", "time", "time_format", "unsigned", "users", "verbose",
 ];
 
 /// Queues lines for the thread that writes the access log. If the queue is full, lines are dropped so that

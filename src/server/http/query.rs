@@ -15,7 +15,8 @@ use bytes::Bytes;
 use futures_lite::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
-use tidemark_influxql::{Query, ResolvedStatement, Statement};
+use tidemark_calendar::time_zone::Zone;
+use tidemark_influxql::{Query, ResolvedStatement, Statement, bounded_name};
 use tidemark_memory::Reservation;
 use tidemark_net::http1::{Cancellation, RequestBody, ResponseBody};
 use tidemark_query::encode::{Epoch, Options};
@@ -150,12 +151,26 @@ impl Http {
                 return Err(ApiError::bad_request("Time format must be one of the following: rfc3339,epoch"));
             }
         };
+        let is_for_spreadsheet = parameters.is_enabled(SafetyParameter::Spreadsheet)?;
+        let spreadsheet_zone = match parameters.get("spreadsheet_tz") {
+            "" => None,
+            _ if !is_for_spreadsheet => {
+                return Err(ApiError::bad_request("spreadsheet_tz requires spreadsheet=true"));
+            }
+            name => Some(Zone::from_name(name).ok_or_else(|| {
+                let name = bounded_name(name);
+                ApiError::bad_request(format!(
+                    "unknown time zone {name:?}; use UTC or a name like Asia/Tokyo"
+                ))
+            })?),
+        };
         Ok(Options {
             format: head.format(),
             epoch: Epoch::from_parameter(parameters.get("epoch")).filter(|_| !has_string_times),
             has_string_times,
             chunk_size,
-            is_for_spreadsheet: parameters.is_enabled(SafetyParameter::Spreadsheet)?,
+            is_for_spreadsheet,
+            spreadsheet_zone,
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },
         })
     }

@@ -1,6 +1,7 @@
 //! Basic usage: create a database, write points and query them.
 
-use crate::support::Node;
+use crate::support::points::node_with;
+use crate::support::{Node, encode};
 
 #[test]
 fn written_points_can_be_queried() {
@@ -34,6 +35,23 @@ fn body_of_influxql_is_the_query_unless_the_url_has_one() {
     check("readonly=true", influxql, "CREATE DATABASE e", 403, "error");
     check("", influxql, "", 400, "missing required parameter");
     check("", "text/plain", "SHOW DATABASES", 400, "missing required parameter");
+}
+
+#[test]
+fn spreadsheet_dates_are_in_the_zone_of_the_statement_or_else_of_the_request() {
+    let node = node_with(&["m v=1 12"]);
+    let check = |parameters: &str, clause: &str, status: u16, expected: &str| {
+        let path = format!("/query?db=d&{parameters}&q=SELECT+v+FROM+m+{}", encode(clause));
+        let reply = node.client().request("GET", &path, &[("Accept", "text/csv")], b"");
+        assert!(reply.status == status && reply.body.contains(expected), "{path}: {reply:?}");
+    };
+    let new_york = "spreadsheet=true&spreadsheet_tz=America/New_York";
+    check("spreadsheet=true", "", 200, "m,,1970-01-01 12:00:00,1\n");
+    check("spreadsheet=true&spreadsheet_tz=UTC", "", 200, "m,,1970-01-01 12:00:00,1\n");
+    check(new_york, "", 200, "m,,1970-01-01 07:00:00,1\n");
+    check(new_york, "tz('Asia/Tokyo')", 200, "m,,1970-01-01 21:00:00,1\n");
+    check("spreadsheet=true&spreadsheet_tz=Mars", "", 400, "unknown time zone");
+    check("spreadsheet_tz=UTC", "", 400, "requires spreadsheet=true");
 }
 
 /// Clients match on these statuses and messages.
