@@ -202,6 +202,7 @@ impl Migration {
                 outln!("continuous queries and subscriptions wait for -finish, with the work directory {dir}")
             }
         }
+        metadata.print_kept_defaults();
         Ok(is_complete)
     }
 

@@ -73,6 +73,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let choice = subscription_choice(target, cluster_id, args);
     let subscriptions = plan_subscriptions(&source.schema, target, choice, &mut plan);
     let (source, state, replace) = (&source, &mut state, args.replace);
+    let is_same_cluster = cluster_id == target.meta.cluster_id;
     plan.carry_out(args.dry_run, |mut is_complete| {
         with_client(target, args, |target, temp| {
             let scratch = temp.path();
@@ -85,6 +86,10 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
             metadata.merge(subscriptions.create(target)?);
             is_complete &= metadata.print() && totals.is_complete();
             totals.print_result("restore", source, pass, is_complete);
+            if is_same_cluster {
+                metadata.print_returned_users();
+            }
+            metadata.print_kept_defaults();
             Ok(is_complete)
         })
     })

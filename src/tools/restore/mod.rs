@@ -179,6 +179,10 @@ impl<'a> Restore<'a> {
         if !is_complete {
             outln!("the restore is incomplete; settle what is MISSING above, and restore again");
         }
+        if selected.cluster_id() == before.cluster_id {
+            metadata.print_returned_users();
+        }
+        metadata.print_kept_defaults();
         Ok(is_complete)
     }
 

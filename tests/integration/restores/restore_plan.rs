@@ -4,6 +4,7 @@ use std::fs;
 
 use crate::backups::backup::command;
 use crate::clustering::cluster::three_nodes;
+use crate::migration::import_schema_changes::{import, portable_backup};
 use crate::support::Node;
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, Run, find_files, path_str, read_tree};
@@ -29,6 +30,45 @@ fn dry_run_prints_the_plan_of_the_real_run() {
     let text = repository.restore(&node, "").succeeds().text;
     assert!(text.starts_with(plan), "{text}");
     repository.restore(&node, "-replace").succeeds().prints("replace: 1 shard groups of d.autogen");
+}
+
+#[test]
+fn output_ends_with_the_statement_that_makes_the_history_visible() {
+    let (node, repository) = (Node::start(QUIET), Repository::new());
+    execute(&node, "CREATE DATABASE d WITH NAME \"all time\"");
+    write(&node, "d", &["m v=1 1"]);
+    repository.snapshot(&node, "");
+    let portable = portable_backup(&node);
+    let commands: [&dyn Fn() -> Run; 3] =
+        [&|| repository.restore(&node, ""), &|| portable.restore(&node, ""), &|| {
+            import(&portable, &node, "")
+        }];
+    for command in commands {
+        execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+        let text = command().succeeds().prints("use d.autogen, but").text;
+        let statement = "ALTER RETENTION POLICY \"all time\" ON d DEFAULT";
+        assert_eq!(text.lines().last(), Some(statement), "{text}");
+        assert_points(&node, "d", &[]);
+        execute(&node, statement);
+        assert_points(&node, "d", &["m v=1 1"]);
+        assert!(!command().succeeds().text.contains("ALTER RETENTION POLICY"));
+    }
+}
+
+#[test]
+fn output_ends_with_the_dropped_users_that_have_returned() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE USER boss WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
+    execute(&node, "CREATE USER fired WITH PASSWORD 'secret'; CREATE USER kept WITH PASSWORD 'secret'");
+    repository.snapshot(&node, "");
+    execute(&node, "DROP USER boss; DROP USER fired");
+    let text = repository.restore(&node, "").succeeds().text;
+    let ending = "note: the dropped administrator boss can log in again; to undo that, run: DROP USER boss\n\
+                  note: the dropped user fired can log in again; to undo that, run: DROP USER fired\n";
+    assert!(text.ends_with(ending) && !text.contains("DROP USER kept"), "{text}");
+    for target in [&node, &Node::start(QUIET)] {
+        assert!(!repository.restore(target, "").succeeds().text.contains("DROP USER"));
+    }
 }
 
 #[test]

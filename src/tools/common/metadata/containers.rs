@@ -57,7 +57,8 @@ impl Planner<'_> {
             let change = RetentionPolicyChange { make_default: true, ..Default::default() };
             let command =
                 Command::AlterRetentionPolicy { database: name.clone(), name: default.clone(), change };
-            self.expect(Object::DefaultPolicy { database: name.clone() }, &format!(", {default}"), command);
+            let object = Object::DefaultPolicy { database: name.clone(), name: default.clone() };
+            self.expect(object, &format!(", {default}"), command);
         } else if existing.is_none() && !default.is_empty() {
             let text =
                 format!("database {name} has no default retention policy, because {default} is not included");

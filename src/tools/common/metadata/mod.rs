@@ -15,18 +15,19 @@
 //! missed_windows.rs waits until the server has computed the windows that those queries have missed
 //! subscriptions.rs  subscriptions, which are created last
 //! object.rs         creates objects and verifies them
+//! outcome.rs        reports the result, and what is left for the operator to decide
 //! ```
 
 mod containers;
 pub(crate) mod expiry;
 mod missed_windows;
 mod object;
+mod outcome;
 mod queries;
 mod scope;
 mod series_limits;
 mod subscriptions;
 
-use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
@@ -35,6 +36,7 @@ use tidemark_query::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
 pub(crate) use self::object::{Objects, describe_tokens};
+pub(crate) use self::outcome::Outcome;
 pub(crate) use self::queries::Queries;
 pub(crate) use self::series_limits::plan_series_limits;
 pub(crate) use self::subscriptions::{Delivery, Subscription, plan_subscriptions};
@@ -87,31 +89,6 @@ pub(crate) struct ContinuousQuery {
     pub query: String,
     /// The progress to resume from. Its database id and name are ignored.
     pub run: Option<ContinuousQueryRun>,
-}
-
-/// The result of applying metadata.
-#[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    pub created: usize,
-    pub existing: usize,
-    /// A message for each object that the target lacks.
-    pub failures: Vec<String>,
-}
-
-impl Outcome {
-    pub(crate) fn merge(&mut self, other: Self) {
-        self.created += other.created;
-        self.existing += other.existing;
-        self.failures.extend(other.failures);
-    }
-
-    /// Prints the failures and the number of objects by result. Returns whether none has failed.
-    pub(crate) fn print(&self) -> bool {
-        self.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
-        let (created, existing, failed) = (self.created, self.existing, self.failures.len());
-        outln!("metadata: {created} objects created, {existing} already existed, {failed} failed");
-        failed == 0
-    }
 }
 
 impl Schema {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use tidemark_meta::{ClusterMeta, Command, Feature, TokenHash};
 
-use super::Outcome;
+use super::outcome::{KeptDefault, Outcome};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 
@@ -13,7 +13,7 @@ use crate::common::admin_client::AdminClient;
 pub(super) enum Object {
     Database(String),
     Policy { database: String, name: String },
-    DefaultPolicy { database: String },
+    DefaultPolicy { database: String, name: String },
     User(String),
     Grant { user: String, database: String },
     Tokens { user: String, hashes: Vec<TokenHash> },
@@ -27,7 +27,7 @@ impl Object {
         match self {
             Self::Database(name) => meta.database(name).is_some(),
             Self::Policy { database, name } => meta.retention_policy(database, name).is_some(),
-            Self::DefaultPolicy { database } => meta.retention_policy(database, "").is_some(),
+            Self::DefaultPolicy { database, .. } => meta.retention_policy(database, "").is_some(),
             Self::User(name) => meta.user(name).is_some(),
             // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.
             Self::Grant { user, database } => meta.user(user).is_some_and(|it| it.grant(database).is_some()),
@@ -52,7 +52,7 @@ impl fmt::Display for Object {
         match self {
             Self::Database(name) => write!(f, "database {name}"),
             Self::Policy { database, name } => write!(f, "retention policy {database}.{name}"),
-            Self::DefaultPolicy { database } => write!(f, "the default retention policy of {database}"),
+            Self::DefaultPolicy { database, .. } => write!(f, "the default retention policy of {database}"),
             Self::User(name) => write!(f, "user {name}"),
             Self::Grant { user, database } => write!(f, "the privilege of user {user} on {database}"),
             Self::Tokens { user, hashes } => f.write_str(&describe_tokens(user, hashes.len())),
@@ -100,6 +100,15 @@ impl Objects {
         }));
         let after = target.metadata()?;
         for ((object, _), result) in self.0.iter().zip(results) {
+            match object {
+                Object::DefaultPolicy { database, name } => {
+                    outcome.kept_defaults.extend(KeptDefault::find(&after, database, name));
+                }
+                Object::User(name) if result.is_some() => {
+                    outcome.created_users.extend(after.user(name).map(|it| (name.clone(), it.admin)));
+                }
+                _ => {}
+            }
             // A command whose response was lost is sent again, and may then be rejected as a duplicate.
             match (object.exists(&after), result) {
                 (true, Some(_)) => outcome.created += 1,

@@ -226,7 +226,7 @@ impl Queries {
         let found = Objects(objects.into_iter().map(|it| (it, None)).collect()).create(target)?;
         let created = self.new.len().min(found.existing);
         failures.extend(found.failures);
-        Ok(Outcome { created, existing: found.existing - created, failures })
+        Ok(Outcome { created, existing: found.existing - created, failures, ..Outcome::default() })
     }
 }
 
