@@ -8,16 +8,21 @@ const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 const VERSIONED: &str = "the bucket is versioned, so prune frees space only if noncurrent versions expire";
 
-/// Ignores settings that the server does not have, or that the credentials may not read.
+/// Ignores settings that the server does not have. One that the credentials may not read causes a warning.
 pub(super) fn warnings(client: &Client) -> Vec<String> {
-    let ask = |name, root, read: &dyn Fn(Element<'_>) -> Vec<String>| {
+    let ask = |name, root, permission: &str, read: &dyn Fn(Element<'_>) -> Vec<String>| {
         let request = Request::bucket().query(name, "").best_effort();
-        client.fetch(&request, |response| response.parse(root, |it| Ok(read(it)))).unwrap_or_default()
+        match client.fetch(&request, |response| response.parse(root, |it| Ok(read(it)))) {
+            Err(error) if error.has_code("AccessDenied") => {
+                vec![format!("the bucket's {name} settings were not checked; grant {permission}")]
+            }
+            result => result.unwrap_or_default(),
+        }
     };
-    let lifecycle = ask("lifecycle", "LifecycleConfiguration", &|it| {
+    let lifecycle = ask("lifecycle", "LifecycleConfiguration", "s3:GetLifecycleConfiguration", &|it| {
         it.children("Rule").filter_map(|rule| check_rule(rule, &client.config.prefix)).collect()
     });
-    let versioning = ask("versioning", "VersioningConfiguration", &|it| {
+    let versioning = ask("versioning", "VersioningConfiguration", "s3:GetBucketVersioning", &|it| {
         Vec::from_iter((it.optional("Status") == Some("Enabled")).then(|| VERSIONED.to_owned()))
     });
     [lifecycle, versioning].concat()

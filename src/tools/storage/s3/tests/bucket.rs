@@ -34,5 +34,20 @@ fn versioning_causes_a_warning_even_if_the_rules_are_unreadable() {
     let body = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     server.inject("versioning", 1, Fault::Body(200, body.to_owned()));
     server.inject("lifecycle", 1, Fault::Error(403, "AccessDenied"));
-    assert!(matches!(&warnings(&storage.client)[..], [text] if text.contains("is versioned")));
+    assert!(matches!(&warnings(&storage.client)[..], [_, text] if text.contains("is versioned")));
+}
+
+#[test]
+fn denied_check_names_its_permission() {
+    let (server, storage) = start();
+    let check = |setting, status, code, expected: Option<&str>| {
+        server.inject(setting, 1, Fault::Error(status, code));
+        let warnings = warnings(&storage.client);
+        let last_words = Vec::from_iter(warnings.iter().filter_map(|text| text.rsplit(' ').next()));
+        assert_eq!(last_words, expected.as_slice(), "{setting}: {code}");
+    };
+    check("lifecycle", 403, "AccessDenied", Some("s3:GetLifecycleConfiguration"));
+    check("versioning", 403, "AccessDenied", Some("s3:GetBucketVersioning"));
+    check("lifecycle", 404, "NoSuchLifecycleConfiguration", None);
+    check("versioning", 501, "NotImplemented", None);
 }
