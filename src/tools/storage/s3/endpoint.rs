@@ -11,12 +11,25 @@ use crate::Result;
 
 pub(super) const NO_PROXY_ADVICE: &str = "to connect directly, add the server to NO_PROXY";
 
+/// The region prefixes and domains of the AWS partitions that are not under `amazonaws.com`, from the
+/// `partitions.json` of the AWS SDKs.
+const PARTITIONS: [(&str, &str); 6] = [
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("us-isof-", "csp.hci.ic.gov"),
+];
+
 pub(super) struct Endpoint {
     pub scheme: &'static str,
     /// The bucket's name and a dot in virtual-host style, and empty in path style.
     subdomain: String,
     /// The host and the optional port. `None` on AWS, where they depend on the region.
     pub server: Option<String>,
+    /// What precedes the region in a host of AWS.
+    service: &'static str,
     /// The encoded path of the bucket, without a trailing slash.
     pub path: String,
     pub proxy: Option<Proxy>,
@@ -24,20 +37,30 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn new(bucket: &str, region: &str, settings: &Settings<'_>) -> Result<Self> {
-        let ignore =
-            settings.find(&["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"], &["ignore_configured_endpoint_urls"]);
+        let is_on = |variable, keys: &[&str]| {
+            settings.find(&[variable], keys).is_some_and(|(_, value)| value.eq_ignore_ascii_case("true"))
+        };
         let variable = settings.find(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], &[]);
         if let Some(problem) = settings.problems.first().filter(|_| variable.is_none()) {
             return Err(problem.as_str().into());
         }
         let url = variable
             .or_else(|| settings.find(&[], &["services.s3.endpoint_url", "endpoint_url"]))
-            .filter(|_| !ignore.is_some_and(|(_, value)| value.eq_ignore_ascii_case("true")));
+            .filter(|_| !is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", &["ignore_configured_endpoint_urls"]));
         let (scheme, server, path) = match url {
             // The value is not quoted, because it may contain a password.
             Some((name, url)) => parse_url(&url)
                 .ok_or(format!("{name} must have the form https://HOST[:PORT] or http://HOST[:PORT]"))?,
             None => ("https", None, String::new()),
+        };
+        let is_fips = is_on("AWS_USE_FIPS_ENDPOINT", &["use_fips_endpoint"]);
+        let is_dual_stack =
+            is_on("AWS_USE_DUALSTACK_ENDPOINT", &["s3.use_dualstack_endpoint", "use_dualstack_endpoint"]);
+        let service = match (is_fips, is_dual_stack) {
+            (false, false) => "s3",
+            (false, true) => "s3.dualstack",
+            (true, false) => "s3-fips",
+            (true, true) => "s3-fips.dualstack",
         };
         let prefers_virtual = match settings.find(&[], &["s3.addressing_style"]) {
             Some((_, style)) if style == "virtual" || style == "path" => style == "virtual",
@@ -54,14 +77,16 @@ impl Endpoint {
             true => (format!("{bucket}."), path),
             false => (String::new(), format!("{path}/{bucket}")),
         };
-        let endpoint = Self { scheme, subdomain, server, path, proxy: None };
+        let endpoint = Self { scheme, subdomain, server, service, path, proxy: None };
         Ok(Self { proxy: find_proxy(scheme, &endpoint.host(region), settings)?, ..endpoint })
     }
 
     /// Returns the host and the optional port.
     pub(super) fn host(&self, region: &str) -> String {
-        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-        self.subdomain.clone() + &self.server.clone().unwrap_or_else(|| format!("s3.{region}.{domain}"))
+        let partition = PARTITIONS.iter().find(|(prefix, _)| region.starts_with(prefix));
+        let (service, domain) = (self.service, partition.map_or("amazonaws.com", |(_, domain)| domain));
+        self.subdomain.clone()
+            + &self.server.clone().unwrap_or_else(|| format!("{service}.{region}.{domain}"))
     }
 }
 

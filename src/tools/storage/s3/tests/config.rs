@@ -26,6 +26,21 @@ fn url_follows_from_the_path_and_variables() {
 }
 
 #[test]
+fn host_follows_from_the_partition_and_the_fips_and_dual_stack_settings() {
+    let check = |variables: &[(&str, &str)], expected: &str| {
+        assert_eq!(url(&configure("b", variables).unwrap()), format!("https://{expected}/k"));
+    };
+    let (fips, dual_stack) = (("AWS_USE_FIPS_ENDPOINT", "true"), ("AWS_USE_DUALSTACK_ENDPOINT", "True"));
+    check(&[("AWS_REGION", "eusc-de-east-1")], "b.s3.eusc-de-east-1.amazonaws.eu");
+    check(&[("AWS_REGION", "us-isob-east-1")], "b.s3.us-isob-east-1.sc2s.sgov.gov");
+    check(&[("AWS_REGION", "us-gov-west-1"), fips], "b.s3-fips.us-gov-west-1.amazonaws.com");
+    check(&[("AWS_REGION", "cn-north-1"), dual_stack], "b.s3.dualstack.cn-north-1.amazonaws.com.cn");
+    check(&[fips, dual_stack], "b.s3-fips.dualstack.us-east-1.amazonaws.com");
+    check(&[("AWS_USE_FIPS_ENDPOINT", "false")], "b.s3.us-east-1.amazonaws.com");
+    check(&[fips, dual_stack, ("AWS_ENDPOINT_URL", "https://s3.test")], "s3.test/b");
+}
+
+#[test]
 fn invalid_settings_are_rejected_without_quoting_secrets() {
     let check = |path, variables: &[(&str, &str)], expected| {
         let result = configure(path, variables);
