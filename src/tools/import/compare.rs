@@ -8,7 +8,7 @@ use super::finish::refuse_replace;
 use super::progress;
 use super::source::Source;
 use super::state::State;
-use super::verify::{self, Mode};
+use super::verify::{self, Mode, Verdict};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
@@ -20,7 +20,9 @@ use crate::common::work_dir::WorkDir;
 pub(super) fn files(args: &ImportArgs, source: Source, target: &Target, mut plan: Plan) -> Result<bool> {
     progress::plan_gaps(&source, Line::Missing, &mut plan);
     let groups = Vec::from_iter(source.importable_groups());
-    with_target(args, target, plan, |client, temp| verify::files(&source, &groups, client, temp, Mode::Exact))
+    with_target(args, target, plan, |client, temp| {
+        Ok(verify::files(&source, &groups, client, temp, Mode::Exact)? == Verdict::Verified)
+    })
 }
 
 /// Compares a running InfluxDB.

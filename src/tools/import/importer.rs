@@ -20,7 +20,7 @@ use super::skipped::SkippedFile;
 use super::source::{Source, SourceGroup};
 use super::state::{State, TaskId, TaskRecord};
 use super::target_check::{unreadable_shards, wait_for_deletes};
-use super::verify::{self, Mode};
+use super::verify::{self, Mode, Verdict};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::pinned_names::PinnedNames;
@@ -115,18 +115,23 @@ impl Importer<'_> {
             ids.len()
         );
         let groups = Vec::from_iter(self.source.groups.iter().filter(|group| ids.contains(&group.id)));
-        if self.ignore_missing
-            || verify::files(self.source, &groups, self.target, self.scratch, Mode::Superset)?
-        {
-            let settled =
-                changed.map(|it| (it.task.id, TaskRecord { may_differ: false, ..it.record.clone() }));
-            return self.state.save_tasks(settled.collect());
-        }
-        results.missing.insert(
-            "Tidemark kept other values than the source has now; add -replace to take the source's, unless \
-             clients already write to Tidemark, or -ignore-missing to keep Tidemark's"
-                .to_owned(),
-        );
+        let verdict = match self.ignore_missing {
+            true => Verdict::Verified,
+            false => verify::files(self.source, &groups, self.target, self.scratch, Mode::Superset)?,
+        };
+        let message = match verdict {
+            Verdict::Verified => {
+                let settled =
+                    changed.map(|it| (it.task.id, TaskRecord { may_differ: false, ..it.record.clone() }));
+                return self.state.save_tasks(settled.collect());
+            }
+            Verdict::Different => {
+                "Tidemark kept other values than the source has now; add -replace to take the source's, \
+                 unless clients already write to Tidemark, or -ignore-missing to keep Tidemark's"
+            }
+            Verdict::Inconclusive => "some values of the changed shard groups were not compared",
+        };
+        results.missing.insert(message.to_owned());
         Ok(())
     }
 

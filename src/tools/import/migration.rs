@@ -15,7 +15,7 @@ use super::skipped::SkippedFile;
 use super::source::Source;
 use super::state::State;
 use super::step::{Pass, Step};
-use super::verify::{self, Mode};
+use super::verify::{self, Mode, Verdict};
 use super::{finish, progress, released, retention};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -143,13 +143,19 @@ impl Migration {
 
     /// `is_complete` says whether the plan is.
     pub(super) fn run(mut self, target: &AdminClient, work: &WorkDir, mut is_complete: bool) -> Result<bool> {
-        if self.compared.is_some() && !self.compare(target, work, Mode::Superset)? {
-            return Err(
-                "nothing was changed; add missing values by leaving out -finish and -verify, or, if \
-                        the import skipped them or clients have changed them, finish with -ignore-missing \
-                        and without -verify"
-                    .into(),
-            );
+        match self.compared.as_ref().map(|_| self.compare(target, work, Mode::Superset)).transpose()? {
+            Some(Verdict::Different) => {
+                return Err(
+                    "nothing was changed; add missing values by leaving out -finish and -verify, or, \
+                            if the import skipped them or clients have changed them, finish with \
+                            -ignore-missing and without -verify"
+                        .into(),
+                );
+            }
+            Some(Verdict::Inconclusive) => {
+                return Err("nothing was changed, because some values were not compared".into());
+            }
+            Some(Verdict::Verified) | None => {}
         }
         if self.compared.is_some()
             && !self.ignore_missing
@@ -169,7 +175,8 @@ impl Migration {
         let mut totals = Totals::default();
         if let Step::Import { pass, verify } = self.step {
             totals = self.import(pass, target, work, skipped)?;
-            is_complete &= totals.is_complete() && (!verify || self.compare(target, work, Mode::Exact)?);
+            is_complete &= totals.is_complete()
+                && (!verify || self.compare(target, work, Mode::Exact)? == Verdict::Verified);
         }
         is_complete &= metadata.failures.is_empty();
         let is_last = self.services.is_some();
@@ -206,7 +213,7 @@ impl Migration {
         Ok(is_complete)
     }
 
-    fn compare(&self, target: &AdminClient, work: &WorkDir, mode: Mode) -> Result<bool> {
+    fn compare(&self, target: &AdminClient, work: &WorkDir, mode: Mode) -> Result<Verdict> {
         // The comparison skips that database, and extends to the times between groups only if it gets all.
         let groups = self.source.importable_groups().filter(|group| {
             group.database == MONITOR_DATABASE

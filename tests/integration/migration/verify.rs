@@ -11,7 +11,7 @@ use tidemark_engine::data::ColumnData;
 
 use super::import_metadata::continuous_query;
 use super::import_schema_changes::{import, portable_backup};
-use super::import_sources::{metadata, write_file};
+use super::import_sources::{Format, create_source, metadata, write_file};
 use super::move_in::{HOUR, WEEK, group, write_tsm};
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
 use crate::support::repository::{Repository, Run};
@@ -128,6 +128,21 @@ fn values_outside_their_group_are_compared_and_corruption_is_reported() {
     bytes[12] ^= 1;
     write_file(&file(2), &bytes);
     import(&source, &target, "-verify").fails_with("autogen/2/000000001-000000001.tsm");
+}
+
+#[test]
+fn finish_advises_adding_values_only_if_some_are_missing() {
+    let (source, target) = (Repository::new(), Node::start(QUIET));
+    create_source(&source.path, Format::Directory, &metadata());
+    import(&source, &target, "").succeeds();
+    let file = source.path.join("data/d/autogen/2/000000001-000000001.tsm");
+    let mut bytes = fs::read(&file).expect("failed to read the file");
+    bytes[12] ^= 1;
+    write_file(&file, &bytes);
+    let run = import(&source, &target, "-finish -verify").fails_with("some values were not compared");
+    assert!(!run.text.contains("add missing values"), "{}", run.text);
+    execute(&target, "DELETE FROM m WHERE time = 1");
+    import(&source, &target, "-finish -verify").fails_with("add missing values");
 }
 
 #[test]

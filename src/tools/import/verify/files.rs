@@ -10,10 +10,10 @@ use tidemark_influxql::parse_statement;
 use tidemark_line_protocol::KeyReader;
 use tidemark_model::{TimeRange, series_key};
 
-use super::Mode;
 use super::compare::{Collector, Comparison, Part, Point, Side, Values, span};
 use super::report::Report;
 use super::server::Server;
+use super::{Mode, Verdict};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
@@ -23,15 +23,15 @@ use crate::import::merged_input::{Diagnostics, Inputs, Series, Values as Stored}
 use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
 
-/// Compares `groups` with the target, and returns whether they are equal. If they are all of the source's,
-/// the times between them are compared too. Temporary files go into the directory `scratch`.
+/// Compares `groups` with the target. If they are all of the source's, the times between them are compared
+/// too. Temporary files go into the directory `scratch`.
 pub(crate) fn files(
     source: &Source,
     groups: &[&SourceGroup],
     client: &AdminClient,
     scratch: &Path,
     mode: Mode,
-) -> Result<bool> {
+) -> Result<Verdict> {
     let (target, mut report) = (Server::new(&client.connection, false), Report::new(mode));
     let selected = BTreeSet::from_iter(groups.iter().map(|group| group.id));
     let is_whole = source.importable_groups().all(|group| selected.contains(&group.id));

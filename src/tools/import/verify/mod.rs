@@ -27,3 +27,12 @@ pub(super) enum Mode {
     /// They are only counted, because clients already write to Tidemark.
     Superset,
 }
+
+/// The result of a comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Verified,
+    Different,
+    /// No difference was found, but errors kept some values from being compared.
+    Inconclusive,
+}

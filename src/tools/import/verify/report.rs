@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use tidemark_cli::outln;
 
-use super::Mode;
 use super::compare::{Name, Part, span};
+use super::{Mode, Verdict};
 use crate::Result;
 use crate::common::units::format_time;
 
@@ -106,8 +106,8 @@ impl Report {
         }
     }
 
-    /// Prints the result, and returns whether everything was compared and is equal.
-    pub(super) fn print(&self, replace: bool) -> bool {
+    /// Prints the result, and returns it.
+    pub(super) fn print(&self, replace: bool) -> Verdict {
         let Self { compared, copied, expected_extra, failures, totals, .. } = *self;
         self.lines.iter().for_each(|line| outln!("MISSING: {line}"));
         if copied > 0 {
@@ -118,7 +118,7 @@ impl Report {
         }
         if self.lines.is_empty() {
             outln!("verified: Tidemark has all {compared} values of the source");
-            return true;
+            return Verdict::Verified;
         }
         outln!("not verified: {compared} values compared, {}; {failures} errors", describe(totals));
         // For a superset, the remedy depends on the step, so the caller names it.
@@ -134,7 +134,7 @@ impl Report {
         if failures > 0 {
             outln!("fix the errors, and run the command again");
         }
-        false
+        if totals == [0; 3] { Verdict::Inconclusive } else { Verdict::Different }
     }
 }
 

@@ -12,11 +12,11 @@ use tidemark_influxql::quote_ident;
 use tidemark_shell::connection::{Address, Connection, RequestError, Target, percent_decode};
 use tidemark_shell::socket::WaitHooks;
 
-use super::Mode;
 use super::compare::{Comparison, Name, Part, Values, span};
 use super::policy::PolicyReader;
 use super::report::Report;
 use super::server::Server;
+use super::{Mode, Verdict};
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::units::parse_time;
@@ -70,7 +70,7 @@ pub(crate) fn running(url: &str, client: &AdminClient, replace: bool) -> Result<
         }
         report.copied += copied;
         if [source.continuity(), target.continuity()] == initial {
-            return Ok(report.print(replace));
+            return Ok(report.print(replace) == Verdict::Verified);
         }
         copied = report.copied;
         outln!("note: comparing again, because a server was unreachable and forwarded writes may be lost");
