@@ -153,8 +153,7 @@ impl Inventory {
             for id in group.shards.iter().map(|shard| shard.id) {
                 let location = location(database, policy);
                 if let Some(FoundShard { origin, mut files }) = self.shards.remove(&(location.clone(), id)) {
-                    let count = files.archives.len() as u64;
-                    if count > 0 && files.unpacked_bytes <= count * EMPTY_TAR_BYTES {
+                    if files.has_only_empty_archives() {
                         files.missing.push(format!(
                             "{origin} has no data; the shard is empty, or the backup was made with -since, \
                              -start or -end and needs the other backups in its directory"

@@ -12,7 +12,7 @@ use tidemark_meta::ClusterMeta;
 use super::importer::Importer;
 use super::progress::Totals;
 use super::skipped::SkippedFile;
-use super::source::Source;
+use super::source::{ShardFiles, Source};
 use super::state::State;
 use super::step::{Pass, Step};
 use super::verify::{self, Mode, Verdict};
@@ -307,8 +307,12 @@ fn plan_import(
     progress::plan_points(source, pass, meta, target.client(), state, plan)
 }
 
-/// Returns the evidence that a complete import of `source` leaves.
+/// Returns the evidence that a complete import of `source` leaves. An empty archive proves nothing, unless
+/// `-ignore-missing` has accepted it.
 fn evidence(source: &Source, meta: &ClusterMeta) -> BTreeSet<(u64, u64, u64)> {
-    let groups = source.groups.iter().filter(|group| !group.is_empty() || group.is_partial());
+    let groups = source.groups.iter().filter(|group| {
+        group.is_partial()
+            || !group.is_empty() && !group.shards.iter().any(ShardFiles::has_only_empty_archives)
+    });
     groups.filter_map(|group| finish::evidence(group, meta)).collect()
 }

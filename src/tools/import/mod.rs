@@ -173,6 +173,9 @@ fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source>
     }
     if args.ignore_missing {
         source.ignore_missing();
+    } else if matches!(step, Step::Import { verify: false, .. }) && !args.host.is_empty() {
+        // Only this step is followed by a `-finish`, which compares those shards.
+        source.accept_empty_archives();
     }
     Ok(source)
 }

@@ -9,7 +9,7 @@ use tidemark_engine::stats::ShardLoad;
 use tidemark_meta::width;
 use tidemark_model::{TimeRange, series_key};
 
-use super::inventory::location;
+use super::inventory::{EMPTY_TAR_BYTES, location};
 use crate::common::metadata::Schema;
 use crate::common::shard_groups::RequiredRange;
 use crate::{Result, failed_to};
@@ -140,6 +140,12 @@ impl ShardFiles {
     pub(crate) fn has_files(&self) -> bool {
         !(self.tsm.is_empty() && self.wal.is_empty() && self.archives.is_empty())
     }
+
+    /// Returns whether the shard has archives, and all are too small for an entry. A backup of another time
+    /// range has the same archives as that of an empty shard.
+    pub(crate) fn has_only_empty_archives(&self) -> bool {
+        !self.archives.is_empty() && self.unpacked_bytes <= self.archives.len() as u64 * EMPTY_TAR_BYTES
+    }
 }
 
 /// Returns the path of a TSM file's tombstone file, which need not exist.
@@ -162,6 +168,17 @@ impl Source {
         self.skipped_shards += self.unlisted.len();
         self.left_out
             .extend(self.unlisted.drain(..).map(|it| LeftOut { location: it.location, message: it.message }));
+    }
+
+    /// Takes empty archives for empty shards, unless these lack other files. The import still checks that the
+    /// archives are intact.
+    pub(crate) fn accept_empty_archives(&mut self) {
+        for shard in self.groups.iter_mut().flat_map(|group| &mut group.shards) {
+            if shard.has_only_empty_archives() && shard.missing.len() == 1 {
+                let note = |message| format!("{message}; -verify and -finish check that against InfluxDB");
+                self.notes.extend(shard.missing.pop().map(note));
+            }
+        }
     }
 
     /// Returns the groups that lack files.

@@ -231,7 +231,6 @@ fn absent_and_unlisted_shards_fail_unless_they_are_ignored() {
     check(Format::Legacy, "rm d.autogen.*", "d.autogen.00001.00", 0);
     check(Format::Legacy, "cp d.autogen.00002.00 d.autogen.00003.00", "d.autogen.00003.00", 2);
     check(Format::Legacy, "cp meta.00 meta.01; mv d.autogen.00002.00 d.autogen.00002.01", "00002.00", 1);
-    check(Format::Legacy, "head -c 1024 /dev/zero >d.autogen.00002.00", "00002.00 has no data", 1);
     let unlist = r#"rm *.s2.tar.gz; sed -i 's/,{[^{]*s2.tar.gz[^}]*}//' *.manifest"#;
     check(Format::Portable, unlist, "s2.tar.gz does not exist", 1);
     check(Format::Portable, "cp *.s2.tar.gz 20250102T030405Z.s2.tar.gz", "20250102T030405Z.manifest", 1);
@@ -245,10 +244,29 @@ fn empty_archive_is_missing_from_a_selection_and_proves_no_import() {
     write_file(&increment.path.join("d.autogen.00002.00"), &[0; 1024]);
     increment.restore(&node, "-db d -newdb e").fails_with("00002.00 has no data");
     increment.restore(&node, "-db d -newdb e -ignore-missing").succeeds().prints("00002.00 has no data");
-    import(&increment, &node, "").fails_with("00002.00 has no data");
+    import(&increment, &node, "").succeeds().prints("00002.00 has no data");
     import(&increment, &node, "-finish -verify").fails_with("00002.00 has no data");
     let flags = format!("-finish -work {}", increment.sibling("tidemark-move-in").display());
     import(&full, &node, &flags).fails_with("not verified");
+}
+
+#[test]
+fn backup_with_an_emptied_shard_is_migrated_only_if_its_archive_is_intact() {
+    let (node, backup, last) = (Node::start(ONE_CORE), Repository::new(), Repository::new());
+    create_source(&backup.path, Format::Legacy, &metadata());
+    let archive = backup.path.join("d.autogen.00002.00");
+    for length in [0, 512] {
+        write_file(&archive, &vec![0; length]);
+        import(&backup, &node, "").fails_with("00002.00: failed to unpack the archive");
+    }
+    write_file(&archive, &[0; 1024]);
+    import(&backup, &node, "").succeeds().prints("00002.00 has no data").prints("0 missing or corrupt");
+    assert_eq!(values(&node, "d"), "[[1,10],[3,31]]");
+
+    create_source(&last.path, Format::Directory, &metadata());
+    fs::remove_file(last.path.join("data/d/autogen/2").join(TSM)).expect("failed to remove the file");
+    let flags = format!("-finish -verify -work {}", backup.sibling("tidemark-move-in").display());
+    import(&last, &node, &flags).succeeds().prints("migration finished");
 }
 
 #[test]
