@@ -26,6 +26,7 @@ mod field_types;
 pub(crate) mod forward_path;
 pub(crate) mod late_points;
 pub(crate) mod local_cores;
+mod new_groups;
 mod observers;
 pub(crate) mod rejects;
 pub(crate) mod replicas;
@@ -54,6 +55,7 @@ pub use crate::cluster::placement::width::NewGroup;
 use buffers::BufferPool;
 use durable::{Collector, DurableWrite};
 use forward_path::ForwardPath;
+use new_groups::UNCOUNTED_GROUPS_MAX;
 use observers::Observers;
 use router::Router;
 use series_gate::SeriesGate;
@@ -253,7 +255,7 @@ impl<B: Backend> Writer<B> {
             }
             match step {
                 Step::Paused => {
-                    let created = self.create_missing_group(request, &mut work.router).await;
+                    let created = self.create_missing_group(request, work.body(), &mut work.router).await;
                     result = result.and(created.inspect_err(|_| work.router.skip_points_without_group()));
                 }
                 Step::More => self.backend.yield_now().await,
@@ -305,10 +307,12 @@ impl<B: Backend> Writer<B> {
         }
     }
 
-    /// Creates the shard group that the router is waiting for.
+    /// Creates the shard group that the router is waiting for. `rest` has the points that remain to be
+    /// routed, if all have arrived.
     async fn create_missing_group(
         &self,
         request: &WriteRequest<'_>,
+        rest: Option<Body<'_>>,
         router: &mut Router,
     ) -> Result<(), WriteError> {
         let Some(timestamp) = router.take_missing_group_time() else { return Ok(()) };
@@ -318,8 +322,15 @@ impl<B: Backend> Writer<B> {
             if policy.group_at(timestamp).is_some() {
                 break;
             }
-            if router.groups_created == self.buffers.groups_max {
-                let text = format!("the points need more than {} new shard groups", router.groups_created);
+            let is_over_limit = match rest.filter(|_| router.groups_created == UNCOUNTED_GROUPS_MAX) {
+                Some(rest) => {
+                    Box::pin(self.observers().needs_too_many_groups(request, rest, policy, router)).await
+                }
+                None => false,
+            };
+            let groups_max = self.buffers.groups_max;
+            if is_over_limit || router.groups_created == groups_max {
+                let text = format!("the points need more than {groups_max} new shard groups");
                 return Err(WriteError::TooLarge(text + "; check their timestamps or send smaller batches"));
             }
             router.groups_created += 1;

@@ -1,13 +1,15 @@
 //! Shows the points of a finished write to late-write tracking and to subscriptions, and those of a new
-//! write to a series gate that may defer it.
+//! write to a series gate that may defer it, and to the count of its new shard groups.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use tidemark_line_protocol::{Sink, Step};
+use tidemark_meta::RetentionPolicyInfo;
 
 use super::backend::Backend;
 use super::buffers::{BufferPool, WriteBuffers};
 use super::forward_path::ForwardPath;
+use super::new_groups::NewGroupProbe;
 use super::router::Router;
 use super::series_gate::{Admitted, DeferralProbe, SeriesGate};
 use super::subscription_tap::{LineCollector, Lines};
@@ -67,6 +69,21 @@ impl<B: Backend> Observers<'_, B> {
             self.reparse(request, body, || DeferralProbe { gate, is_found }, |_| 0).await;
         }
         is_found.get()
+    }
+
+    /// Returns whether the groups that `body` still needs would take the write of `router` past its limit.
+    pub(super) async fn needs_too_many_groups(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        policy: &RetentionPolicyInfo,
+        router: &Router,
+    ) -> bool {
+        let (starts, groups_max) = (&RefCell::default(), self.buffers.groups_max - router.groups_created);
+        let probe = || NewGroupProbe { policy, window: router.window, groups_max, starts };
+        let admitted = || Admitted { gate: router.gate.as_deref(), sink: probe() };
+        self.reparse(request, body, admitted, |it| it.sink.allocated_bytes()).await;
+        probe().is_exceeded()
     }
 
     /// Passes the points of `body` to a sink, which is replaced whenever memory is short.

@@ -34,7 +34,7 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 #[derive(Default)]
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
-    window: WriteWindow,
+    pub(super) window: WriteWindow,
     /// Set after [`Self::begin`] if a series limit applies.
     pub(super) gate: Option<Box<SeriesGate>>,
     /// Set after [`Self::begin`] if the policy has a durable subscription.

@@ -1,9 +1,10 @@
 //! Parses a request body while it is still arriving. Each chunk is parsed while it is in the CPU cache, and
 //! is not copied into one buffer first.
 //!
-//! No points are written until the body is complete, but shard groups are created as soon as a parsed line
-//! needs them. Streaming stops when the batches are full, or when a line that spans chunks does not end at
-//! the next newline (a multi-line string). The remaining input is then buffered until the body is complete.
+//! No points are written until the body is complete, but the first few shard groups are created as soon as a
+//! parsed line needs them. Streaming stops when it needs more, when the batches are full, or when a line that
+//! spans chunks does not end at the next newline (a multi-line string). The remaining input is then buffered
+//! until the body is complete.
 
 use tidemark_line_protocol::{Parser, Step};
 use tidemark_memory::Reservation;
@@ -11,6 +12,7 @@ use tidemark_memory::Reservation;
 use super::buffers::WriteBuffers;
 use super::durable::Collector;
 use super::forward_path::ForwardPath;
+use super::new_groups::UNCOUNTED_GROUPS_MAX;
 use super::router::Router;
 use super::stream_queue::{STREAMS_MAX, StreamTicket};
 use super::workspace::{BYTES_PER_YIELD, Input, Workspace};
@@ -153,7 +155,8 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
     /// Creates the shard group that the router needs and returns whether that succeeded. `finish` reports any
     /// error.
     async fn try_create_group(&mut self) -> bool {
-        self.writer.create_missing_group(&self.request, &mut self.router).await.is_ok()
+        self.router.groups_created < UNCOUNTED_GROUPS_MAX
+            && self.writer.create_missing_group(&self.request, None, &mut self.router).await.is_ok()
     }
 
     /// Stores all valid points of the completed body. They are durable on success.

@@ -78,6 +78,15 @@ impl<'b> Workspace<'b> {
         step
     }
 
+    /// Returns the input, which includes all points that have not been routed.
+    pub(super) fn body(&self) -> Option<Body<'b>> {
+        match self.input {
+            Input::Lines(lines, _) => Some(Body::Lines(lines)),
+            Input::Points(points, ..) => Some(Body::Points(points)),
+            Input::Finished(_) => None,
+        }
+    }
+
     pub(super) fn is_short_of_memory(&self) -> bool {
         self.is_short
     }
