@@ -62,6 +62,9 @@ export const durationMs = (text: string) =>
 /** Converts an RFC 3339 string to epoch milliseconds. Numbers are returned unchanged. */
 export const toEpochMs = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
 
+/** Returns the name of the zone in which times are shown, unless a query has its own. */
+export const selectedZone = () => (isUtc.value ? 'UTC' : new Intl.DateTimeFormat().resolvedOptions().timeZone)
+
 /** Returns the name of a time zone if the browser knows it. */
 export function knownZone(timeZone: string | null): string | undefined {
   try {

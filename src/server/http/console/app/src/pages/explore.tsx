@@ -2,16 +2,7 @@
 // range.
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
-import {
-  type QueryResult,
-  type Parsed,
-  quoteIdent,
-  queryBody,
-  parseQuery,
-  query,
-  responseError,
-  send,
-} from '../api'
+import { type QueryResult, type Parsed, quoteIdent, parseQuery, query } from '../api'
 import { DatabasePicker, TimeRangePicker, selectedDatabase, refreshMs } from '../controls'
 import { askConfirmation } from '../dialog'
 import { Editor } from '../editor'
@@ -21,7 +12,7 @@ import { Menu } from '../menu'
 import { OtherPolicies } from '../policy-choice'
 import { Preview } from '../preview'
 import { chartQuery, clearSchemaCache } from '../schema'
-import { copyToClipboard, loadDatabases, showToast } from '../session'
+import { copyToClipboard, loadDatabases } from '../session'
 import { resolveTime, stepFor } from '../time-range'
 import { Tree, useSchema } from '../tree'
 import { type Expanded, expand, hasSecretInComment, parametersFor } from '../variables'
@@ -241,17 +232,6 @@ export function Explore() {
     }
   }
 
-  async function downloadCsv() {
-    const { expanded, db, rp, params } = lastRun!
-    const body = queryBody(expanded.text, { db, rp, params, isReadOnly: true })
-    body.set('spreadsheet', 'true')
-    const response = await send('query', { method: 'POST', body, headers: { Accept: 'application/csv' } })
-    if (!response.ok) return showToast((await responseError(response)).message)
-    const url = URL.createObjectURL(await response.blob())
-    Object.assign(document.createElement('a'), { href: url, download: `${db}.csv` }).click()
-    setTimeout(() => URL.revokeObjectURL(url), 1000)
-  }
-
   const absoluteLink = () => {
     const { start, end } = range()
     return (
@@ -363,7 +343,6 @@ export function Explore() {
             key={JSON.stringify([lastRun.q, lastRun.db, lastRun.rp])}
             run={lastRun}
             isStale={Boolean(error)}
-            onDownload={downloadCsv}
             onDeleted={() => latestRefresh.current()}
           />
         )}

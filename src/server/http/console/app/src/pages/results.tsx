@@ -6,6 +6,7 @@ import { Bars, toBars } from '../bars'
 import { Chart } from '../chart'
 import { RefreshPicker } from '../controls'
 import { deleteRows } from '../deletion'
+import { downloadCsv } from '../download'
 import {
   formatBytes,
   formatCount,
@@ -13,6 +14,7 @@ import {
   formatDuration,
   formatTimestamp,
   knownZone,
+  selectedZone,
   toEpochMs,
   countOf,
 } from '../format'
@@ -34,7 +36,7 @@ const VIEWS = new Map([
 ])
 
 /** `isStale` means that a later query failed, so `run` is the previous result. */
-type ResultsProps = { run: QueryRun; isStale: boolean; onDownload(): void; onDeleted(): void }
+type ResultsProps = { run: QueryRun; isStale: boolean; onDeleted(): void }
 
 /** Returns the query's own time zone. Without `tz()`, months start in UTC. */
 const zoneOf = ({ timeZone, windows }: Parsed) =>
@@ -44,7 +46,7 @@ const zoneOf = ({ timeZone, windows }: Parsed) =>
 const hasText = ({ values }: Series) =>
   values.some(row => row.some((value, at) => at > 0 && typeof value === 'string'))
 
-export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
+export function Results({ run, isStale, onDeleted }: ResultsProps) {
   const {
     result,
     step,
@@ -61,15 +63,22 @@ export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
   const selected = VIEWS.has(route.value.view) ? route.value.view : defaultView
   const view = selected === 'chart' && !chartData && !bars ? 'table' : selected
   const [isDeleting, setDeleting] = useState(false)
-  const [deleteError, setDeleteError] = useState('')
+  const [actionError, setActionError] = useState('')
   const sourceDb = ('db' in parsed.deletion && parsed.deletion.db) || run.db
   const offersDelete =
     canModify.value && hasPrivilege('WRITE', sourceDb) && parsed.source && !parsed.windows && result.rows > 0
   const startDelete = async () => {
-    setDeleteError('')
+    setActionError('')
     setDeleting(true)
-    await deleteRows(run, onDeleted).catch(error => setDeleteError(error.message))
+    await deleteRows(run, onDeleted).catch(error => setActionError(error.message))
     setDeleting(false)
+  }
+  const startDownload = () => {
+    setActionError('')
+    const { expanded, db, rp, params } = run
+    downloadCsv(expanded.text, { db, rp, params }, parsed.timeZone ?? zone ?? selectedZone()).catch(error =>
+      setActionError(`Failed to download the CSV file: ${error.message}`),
+    )
   }
   // The time range picker has no effect on a query with its own time range, so zooming such a query changes
   // only the chart's axis.
@@ -122,7 +131,7 @@ export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
         {parsed.effect === 'read' && (
           <>
             <RefreshPicker />
-            <button class="ghost" onClick={onDownload}>
+            <button class="ghost" onClick={startDownload}>
               CSV
             </button>
             {/* A chart can hide rows, by its zoom or its legend. */}
@@ -134,9 +143,9 @@ export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
           </>
         )}
       </div>
-      {deleteError && (
+      {actionError && (
         <p class="error" role="alert">
-          {deleteError}
+          {actionError}
         </p>
       )}
       {result.warnings.map(warning => (
