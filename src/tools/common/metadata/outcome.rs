@@ -47,7 +47,8 @@ impl Outcome {
         for KeptDefault { database, kept, wanted } in &self.kept_defaults {
             outln!(
                 "note: queries and writes that name no retention policy use {database}.{kept}, but the \
-                 source's default is {wanted}; to switch to it, run:\nALTER RETENTION POLICY {} ON {} DEFAULT",
+                 source's default is {wanted}; to switch to it, run:\n\
+                 ALTER RETENTION POLICY {} ON {} DEFAULT",
                 quote_ident(wanted),
                 quote_ident(database)
             );

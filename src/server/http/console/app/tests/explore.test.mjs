@@ -131,9 +131,8 @@ test(
   withPage(async () => {
     await server.query('CREATE DATABASE texts')
     await server.write('texts', 'm,host=-a s="=1+1",v=-5 1797915880586000000')
-    await page.goto(
-      `${server.url}ui/#explore?db=texts&view=table&q=${encodeURIComponent("SELECT host, s, v FROM m tz('UTC')")}`,
-    )
+    const q = "SELECT host, s, v FROM m tz('UTC')"
+    await page.goto(`${server.url}ui/#explore?db=texts&view=table&q=${encodeURIComponent(q)}`)
     await page.getByRole('cell', { name: '=1+1' }).waitFor()
     const [download] = await Promise.all([
       page.waitForEvent('download'),
