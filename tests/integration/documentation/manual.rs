@@ -19,7 +19,8 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use crate::support::{Client, Node};
 
 /// The files and directories whose examples run.
-const TESTED_PAGES: [&str; 3] = ["README.md", "docs/downsampling.md", "docs/reference"];
+const TESTED_PAGES: [&str; 4] =
+    ["README.md", "docs/downsampling.md", "docs/migration-influxdb2.md", "docs/reference"];
 
 #[test]
 fn examples_produce_the_documented_output() {
