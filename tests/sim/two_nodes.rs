@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use futures_lite::future::zip;
+use futures_lite::future::{or, zip};
 use tidemark::write::Consistency::{self, All, Any, One};
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::sim::SimDisk;
 use tidemark_meta::{Command, ContainerName, DeleteTarget};
 use tidemark_model::TimeRange;
 
@@ -201,6 +202,50 @@ fn existing_database_can_be_created_while_a_voter_without_data_is_down() {
             cells(&node(&world, 1), "CREATE DATABASE db").await;
             assert!(node(&world, 1).query(0, "CREATE DATABASE other").await.is_err());
         });
+    });
+}
+
+#[test]
+fn replacement_joins_a_last_node_that_is_still_starting() {
+    simulate_cluster(async |world| {
+        start_pair(&world, 2).await;
+        let (voter, runtime) = (node(&world, 0), world.simulation.runtime());
+        let pause = || runtime.sleep(Duration::from_millis(100));
+        let ceiling = || {
+            let files = world.disk(0).files().into_iter();
+            Vec::from_iter(files.filter(|(path, _)| path.starts_with("ceiling/")))
+        };
+        let remove_peer = async {
+            // A clock ceiling that has just been saved makes the next start take seconds.
+            let saved = ceiling();
+            while ceiling() == saved {
+                assert!(accepts(&voter, 0, "m v=1i 0").await);
+                pause().await;
+            }
+            world.kill(1, false);
+            loop {
+                let _ = voter.query(0, "DROP SERVER 2").await;
+                pause().await;
+            }
+        };
+        // The statement goes on to wait for the lease of the removed node.
+        let is_alone = async {
+            while voter.cores().view().current().nodes.len() > 1 {
+                pause().await;
+            }
+        };
+        let removed = runtime.timeout(Duration::from_secs(30), or(is_alone, remove_peer)).await;
+        removed.expect("the node was not removed");
+        world.kill(0, false);
+        world.set_disk(1, SimDisk::new(1));
+        let join = async {
+            pause().await;
+            assert!(world.running(0).is_none(), "the last node has already started");
+            start(&world, 1).await;
+        };
+        zip(start(&world, 0), join).await;
+        sleep(&world, 10).await;
+        assert_eq!(cells(&node(&world, 1), "SELECT count(v) FROM m").await, "2i");
     });
 }
 

@@ -208,6 +208,10 @@ impl MetaService {
         if let Some(reason) = join::reason_to_defer(&meta, &request) {
             return JoinResponse::RetryLater(reason.to_owned());
         }
+        // A connection keeps the ID of its handshake, so the new node could never respond to Raft messages.
+        if self.nodes.local_id() == NodeId(0) {
+            return JoinResponse::RetryLater("the peer is still starting".to_owned());
+        }
         if registration.incarnation == self.meta_store.incarnation() {
             return JoinResponse::RetryLater("this is the node's own address".to_owned());
         }

@@ -158,15 +158,13 @@ impl TestCluster {
         // Propagate metadata changes, as the core services do in production.
         let (updates, local_node) = (started.0.updates(), started.1.node);
         self.runtime.spawn(Priority::Control, async move {
+            let update = || {
+                let service = service_slot.borrow().clone().expect("the meta store is not open");
+                network.update_membership(local_node, &service.meta_with_current_addresses());
+            };
+            update();
             while updates.recv_async().await.is_ok() {
-                network.update_membership(
-                    local_node,
-                    &service_slot
-                        .borrow()
-                        .as_ref()
-                        .expect("the meta store is not open")
-                        .meta_with_current_addresses(),
-                );
+                update();
             }
         });
         Ok(started)
