@@ -1,5 +1,8 @@
 //! Tests of replicas that are restored from a snapshot of their node's current process.
 
+use std::time::Duration;
+
+use futures_lite::future::zip;
 use tidemark::write::Consistency;
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
@@ -10,7 +13,7 @@ use crate::anti_entropy::{owners, sleep};
 use crate::cluster::{World, with_large_stack};
 use crate::field_types::accepts;
 use crate::outages::{node, start_stable_cluster};
-use crate::repair::simulate_cluster;
+use crate::repair::{data_files, simulate_cluster};
 use crate::stale_reads::warnings;
 
 /// Stops a node, and restores its data and WAL directories.
@@ -36,6 +39,54 @@ fn delete_that_is_applied_at_startup_does_not_hide_a_lost_one() {
                 assert!(result.series.is_empty() || !warnings(&result).is_empty(), "deleted rows returned");
             }
         }
+    });
+}
+
+#[test]
+fn replica_that_is_restored_to_the_time_of_its_join_returns_no_deleted_row() {
+    simulate_cluster(async |world| {
+        let start = async |index| world.start(index, 1).await.expect("failed to start the node");
+        let pause = async || world.simulation.runtime().sleep(Duration::from_millis(10)).await;
+        start(0).await;
+        node(&world, 0).query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("failed to create it");
+        assert!(accepts(&node(&world, 0), 0, "m v=1i 1").await);
+        start(1).await;
+        let is_serving = || {
+            let meta = node(&world, 1).cores().view().current();
+            meta.live_shards().any(|(_, shard)| shard.serving_replicas().count() == 2)
+        };
+        let mut snapshot = SimDisk::new(0);
+        for _ in (0..2_000).take_while(|_| !is_serving()) {
+            snapshot = world.disk(1).durable_copy();
+            pause().await;
+        }
+        assert!(is_serving() && !data_files(&snapshot).is_empty(), "the snapshot lacks the joining replica");
+        node(&world, 0).query(0, "DELETE FROM m WHERE time = 1").await.expect("delete failed");
+        sleep(&world, 5).await;
+        (0..2).for_each(|index| world.kill(index, false));
+        world.set_disk(1, snapshot);
+        start(1).await;
+        sleep(&world, 1).await;
+        // The metadata makes the replica a serving one, between two comparisons.
+        let query = async || node(&world, 1).query(0, "SELECT v FROM m").await;
+        let read = async {
+            for _ in 0..1_000 {
+                if let Ok(result) = query().await {
+                    assert!(
+                        result.series.is_empty() || !warnings(&result).is_empty(),
+                        "deleted row returned"
+                    );
+                }
+                pause().await;
+            }
+        };
+        let restart = async {
+            pause().await;
+            start(0).await;
+        };
+        zip(read, restart).await;
+        let result = query().await.expect("query failed");
+        assert_eq!((result.series.len(), warnings(&result).len()), (0, 0));
     });
 }
 
@@ -291,7 +342,7 @@ fn restart_after_a_drop_leaves_the_types_confirmed() {
         for _ in 0..2 {
             world.start(2, 1).await.expect("failed to start the node");
             for _ in 0..5_000 {
-                world.simulation.runtime().sleep(std::time::Duration::from_millis(1)).await;
+                world.simulation.runtime().sleep(Duration::from_millis(1)).await;
                 assert!(node(&world, 0).cores().view().current().unconfirmed_types.is_empty());
             }
             world.kill(2, true);

@@ -5,8 +5,9 @@ use super::{Availability, Cores};
 impl Cores {
     /// Returns whether this node's last comparison with its peers is too old to rely on.
     pub(crate) fn is_progress_expired(&self) -> bool {
-        let valid_until_ns = self.cluster_progress().valid_until_ns;
-        valid_until_ns.is_some_and(|until_ns| self.runtime().monotonic_ns() >= until_ns)
+        let progress = self.cluster_progress();
+        progress.valid_until_ns.is_some_and(|until_ns| self.runtime().monotonic_ns() >= until_ns)
+            || progress.unconfirmed_index.is_some_and(|index| index < self.view().current().index)
     }
 
     /// Returns whether this node has recently polled its peers, and has metadata at least as new as theirs.

@@ -364,9 +364,8 @@ impl Cores {
     }
 
     pub(super) fn set_cluster_progress(&self, progress: ClusterProgress) {
-        let now_ns = self.runtime().monotonic_ns();
-        if self.cluster_progress().valid_until_ns.is_some_and(|until_ns| until_ns <= now_ns) {
-            self.0.progress_resumed_ns.set(Some(now_ns));
+        if self.is_progress_expired() {
+            self.0.progress_resumed_ns.set(Some(self.runtime().monotonic_ns()));
         }
         *self.0.progress.borrow_mut() = Rc::new(progress);
     }

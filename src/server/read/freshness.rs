@@ -67,8 +67,8 @@ impl FanOut {
         if is_last_resort {
             self.wait_for_recent_change(limits.meta_index, META_WAIT_MAX).await;
             self.wait_for_comparison(shards).await;
-            self.wait_for_current_meta().await;
             self.cores.confirm_lease().await;
+            self.wait_for_current_meta().await;
             self.wait_for_deletes(shards).await;
         }
         let stale = staleness();
@@ -134,8 +134,14 @@ impl FanOut {
 
     /// Waits until this node has recently polled the other nodes and has metadata at least as new as theirs.
     async fn wait_for_current_meta(&self) {
-        self.wait_until(COMPARISON_WAIT_MAX, || !self.cores.is_progress_expired()).await;
-        self.wait_for_recent_change(0, META_WAIT_MAX).await;
+        // Right after a start, the metadata that arrives can make the poll expire once more.
+        for _ in 0..2 {
+            let has_polled = self.wait_until(COMPARISON_WAIT_MAX, || !self.cores.is_progress_expired()).await;
+            self.wait_for_recent_change(0, META_WAIT_MAX).await;
+            if !has_polled || !self.cores.is_progress_expired() {
+                return;
+            }
+        }
     }
 
     /// Waits for this node to apply the deletes that it has missed in `shards`. Only a coordinator that runs

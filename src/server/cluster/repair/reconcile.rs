@@ -87,7 +87,16 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, move_rate: u64) {
                 false => runtime.housekeeping_tick().await,
             }
         };
-        or(interval, inbox.repair_finished.until(|| !inbox.repairs.borrow().is_empty())).await;
+        // Reads wait for the next step once new metadata has made the progress expire.
+        let unconfirmed_index = reconciler.cores.cluster_progress().unconfirmed_index;
+        let expired = async {
+            match unconfirmed_index {
+                Some(_) => reconciler.cores.view().wait_for_index(meta.index + 1).await,
+                None => std::future::pending().await,
+            }
+        };
+        let repair_finished = inbox.repair_finished.until(|| !inbox.repairs.borrow().is_empty());
+        or(or(interval, expired), repair_finished).await;
     }
 }
 

@@ -48,6 +48,7 @@ impl SchemaLeases {
             && meta.missed_delete(node).is_none()
             && self.cores.has_lease()
             && self.cores.fence_reason().is_none()
+            && !self.cores.is_progress_expired()
             && progress.valid_until_ns.is_some_and(|valid_until_ns| valid_until_ns >= until_ns)
             && progress.health.get(&node) == Some(&ReplicaHealth::default())
     }

@@ -293,6 +293,7 @@ impl Tracker {
             self.progress(ReplicaHealth { staleness: 0, stale_shards, corrupt_shards, absent, awaited });
         plan.progress.shared_ns = shared_ns;
         plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
+        plan.progress.unconfirmed_index = (!step.has_had_lease).then_some(self.meta.index);
         self.list_reachable(&mut plan.progress, step.now_ns);
         let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
         plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);

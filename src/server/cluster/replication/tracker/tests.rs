@@ -309,6 +309,14 @@ fn replica_is_not_current_after_a_pause_until_it_has_been_compared() {
 }
 
 #[test]
+fn progress_depends_on_its_metadata_until_the_node_has_held_the_lease() {
+    let mut cluster = Cluster::new(2);
+    assert_eq!(cluster.step().progress.unconfirmed_index, Some(cluster.meta.index));
+    cluster.tracker.record_lease();
+    assert_eq!(cluster.step().progress.unconfirmed_index, None);
+}
+
+#[test]
 fn rollback_is_noticed_even_if_the_peer_has_dropped_its_spans() {
     for peer in [
         ReplicaState { watermark: 20, ..up_to(20) },
