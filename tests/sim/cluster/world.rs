@@ -89,6 +89,8 @@ pub struct World {
     pub(super) common_join_list: Cell<Option<usize>>,
     /// Whether nodes start with `[nodes] compression`.
     pub(super) compresses: Cell<bool>,
+    /// Set once a new node has started while no member was running, so that it had to estimate its clock.
+    pub(super) has_joined_without_clock: Cell<bool>,
 }
 
 fn host(subnet: u8, node_index: usize) -> IpAddr {
@@ -143,6 +145,7 @@ impl World {
             has_witness: Cell::default(),
             common_join_list: Cell::default(),
             compresses: Cell::default(),
+            has_joined_without_clock: Cell::default(),
         }
     }
 
@@ -183,6 +186,13 @@ impl World {
             self.kill(node_index, false);
             format!("node {} failed to start: {error}", node_index + 1)
         })?;
+        let has_started = |index: usize| self.slots.borrow()[index].has_started;
+        if !has_started(node_index)
+            && (0..self.shape.nodes).any(has_started)
+            && (0..self.shape.nodes).all(|index| self.running(index).is_none())
+        {
+            self.has_joined_without_clock.set(true);
+        }
         if let Some(started) = &mut self.slots.borrow_mut()[node_index].process {
             started.running = Some(RunningNode { node: Rc::new(node), machine, process, alive });
         }

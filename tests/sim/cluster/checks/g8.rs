@@ -35,13 +35,15 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
     let has_drop = history.operations.iter().any(|it| matches!(it.action, Action::DropDatabase));
     let is_explained = |report: &LossReport| match report.cause {
         // A node suspects its clock if the others have rebooted with another one, or so often that it has
-        // missed a generation of theirs and cannot tell.
+        // missed a generation of theirs and cannot tell. One reboot suffices for that if a new node has
+        // started a generation of its own.
         LossCause::WrongClock => {
             let others = (0..run.world.shape.nodes).filter(|it| audit.indexes.get(&report.node) != Some(it));
             // A node that has left was switched off for good.
             let has_left = |node| !run.nodes_in_service.borrow().contains(&node);
             let reboots = |node| run.world.power_losses(node).saturating_sub(has_left(node).into());
-            others.map(reboots).sum::<u64>() > u64::from(!has_clock_step)
+            let may_differ = has_clock_step || run.world.has_joined_without_clock.get();
+            others.map(reboots).sum::<u64>() > u64::from(!may_differ)
         }
         LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
