@@ -154,6 +154,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
         .collect(),
         subscriptions: Vec::new(),
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: Default::default(),
     })
 }

@@ -116,6 +116,7 @@ impl Command {
             | Self::SetPrivilege { database, .. }
             | Self::RevokePrivilege { database, .. } => (database, None),
             Self::Drop { target: DropTarget::RetentionPolicy { database, name }, .. }
+            | Self::SetBucket { database, policy: name, .. }
             | Self::AlterRetentionPolicy { database, name, .. }
             | Self::AlterPolicyWithLimits { database, name, .. }
             | Self::CreateSubscription { database, retention_policy: name, .. }

@@ -8,6 +8,7 @@ use tidemark_engine::data::{DatabaseId, NodeId, ShardGroupId, ShardId, Version};
 use tidemark_model::TimeRange;
 
 use super::binding::{Binding, BoundCommand};
+use super::bucket::Bucket;
 use super::catch_up::CatchUp;
 use super::data::{
     ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, Removal, RepositoryPlace, Rewind, ShardInfo,
@@ -129,6 +130,12 @@ pub enum Command {
     /// Renames a database or a retention policy. Fails with `Conflict` if the plan is outdated.
     Rename {
         plan: RenamePlan,
+    },
+    /// Replaces a policy's bucket. Fails if another policy has its ID, its name or one of its mappings.
+    SetBucket {
+        database: String,
+        policy: String,
+        bucket: Bucket,
     },
     DropRetentionPolicy {
         database: String,
@@ -275,6 +282,12 @@ pub enum Command {
     /// Creates all of the tokens or none. Skips those that the user has with the same name and hash.
     CreateTokens {
         user: String,
+        tokens: Vec<TokenInfo>,
+    },
+    /// Creates a user without a password, together with the tokens. There may be none.
+    CreateTokenUser {
+        name: String,
+        admin: bool,
         tokens: Vec<TokenInfo>,
     },
     DropToken {
@@ -480,12 +493,13 @@ impl Command {
             84 => Feature::RevokeCommand.level(),
             85 => Feature::MisdirectedWriteReports.level(),
             86 => Feature::BoundCommands.level(),
-            87 | 88 => Feature::Tokens.level(),
+            87 | 88 | 95 => Feature::Tokens.level(),
             89 => Feature::AppendGrants.level(),
             90 | 91 => Feature::SeriesLimits.level(),
             92 | 93 => Feature::DurableSubscriptions.level(),
+            94 => Feature::Buckets.level(),
             // The safe default for a command that has no line above yet.
-            94.. => FEATURE_LEVEL,
+            96.. => FEATURE_LEVEL,
         };
         let of_arguments = match self {
             Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
@@ -607,7 +621,7 @@ mod tests {
                 74..=79 => 4,
                 80..=85 => 5,
                 86 => continue,
-                87..=93 => 6,
+                87..=95 => 6,
                 _ => {
                     assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
                     continue;

@@ -9,6 +9,7 @@ use tidemark_engine::data::{
 };
 use tidemark_model::TimeRange;
 
+use crate::bucket::Bucket;
 use crate::catch_up::CatchUp;
 use crate::durable_subscription::{DurableSubscription, SubscriptionId};
 use crate::feature::Feature;
@@ -135,6 +136,7 @@ pub struct RetentionPolicyInfo {
     pub subscriptions: Vec<SubscriptionInfo>,
     pub durable_subscriptions: Vec<DurableSubscription>,
     pub write_limits: WriteLimits,
+    pub bucket: Bucket,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::fmt;
 use tidemark_engine::data::{NodeId, ShardId};
 
 use super::admin::{counted, node_name};
+use super::bucket::{BUCKET_MAPPINGS_MAX, BUCKET_NAME_BYTES_MAX};
 use super::data::{ClusterMeta, NODES_MAX};
 use super::users::{TOKEN_NAME_BYTES_MAX, TOKENS_MAX};
 
@@ -20,6 +21,12 @@ pub enum MetaError {
     ReplicationFactorTooLow,
     InvalidName,
     NameTooLong,
+    InvalidBucket,
+    /// This policy has the bucket's ID, its name or one of its mappings.
+    BucketInUse {
+        database: String,
+        policy: String,
+    },
     UserExists,
     UserNotFound,
     UsernameRequired,
@@ -118,6 +125,14 @@ impl MetaError {
             Self::ReplicationFactorTooLow => f.write_str("replication factor must be greater than 0"),
             Self::InvalidName => f.write_str("invalid name"),
             Self::NameTooLong => f.write_str("name too long"),
+            Self::InvalidBucket => write!(
+                f,
+                "invalid bucket: names must have 1 to {BUCKET_NAME_BYTES_MAX} bytes, and there can be \
+                 {BUCKET_MAPPINGS_MAX} mappings"
+            ),
+            Self::BucketInUse { database, policy } => {
+                write!(f, "the bucket's ID, name or mapping already belongs to {database}.{policy}")
+            }
             Self::UserExists => f.write_str("user already exists"),
             Self::UserNotFound => f.write_str("user not found"),
             Self::UsernameRequired => f.write_str("username required"),

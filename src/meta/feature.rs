@@ -76,6 +76,8 @@ pub enum Feature {
     SeriesLimits,
     /// The RPC that returns a node's counters by user.
     UserUsage,
+    /// Retention policies that remember the ID and names of a bucket.
+    Buckets,
 }
 
 impl Feature {
@@ -116,7 +118,8 @@ impl Feature {
             | Self::Tokens
             | Self::AppendGrants
             | Self::SeriesLimits
-            | Self::UserUsage => 6,
+            | Self::UserUsage
+            | Self::Buckets => 6,
         }
     }
 }

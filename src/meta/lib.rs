@@ -13,6 +13,7 @@ pub mod admin;
 pub mod apply;
 mod backup_point;
 mod binding;
+mod bucket;
 mod catch_up;
 mod changes;
 pub mod codec;
@@ -49,6 +50,10 @@ pub use self::raft::{
     RaftTransport,
 };
 pub use backup_point::BackupPoint;
+pub use bucket::{
+    BUCKET_MAPPINGS_MAX, BUCKET_NAME_BYTES_MAX, Bucket, BucketMapping, FoundPolicy, ImportedBucket,
+    PLAIN_POLICY,
+};
 pub use catch_up::{CatchUp, ExistingResults};
 pub use changes::{GroupChange, GroupIndex, ShardChange};
 pub use command::{
@@ -73,7 +78,9 @@ pub use restored_query::RestoredQuery;
 pub use series_limit::{STOPS_MAX, SeriesLimit, Stop, StopKind};
 pub use store::StartMode;
 pub use topology::Topology;
-pub use users::{Grant, Privilege, TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenHash, TokenInfo, UserInfo, Users};
+pub use users::{
+    Grant, NO_PASSWORD, Privilege, TOKEN_NAME_BYTES_MAX, TOKENS_MAX, TokenHash, TokenInfo, UserInfo, Users,
+};
 pub use view::View;
 pub use write_limits::{WriteLimits, WriteLimitsChange};
 pub use write_url::WriteUrl;

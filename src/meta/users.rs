@@ -15,10 +15,13 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 pub const TOKENS_MAX: usize = 50_000;
 pub const TOKEN_NAME_BYTES_MAX: usize = 128;
 
+/// The [`UserInfo::hash`] of a user who has only tokens. No password matches it.
+pub const NO_PASSWORD: &str = "!";
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct UserInfo {
     pub name: String,
-    /// An argon2id hash in PHC string format, or a bcrypt hash for a user imported from InfluxDB.
+    /// An argon2id hash in PHC string format, a bcrypt hash imported from InfluxDB, or [`NO_PASSWORD`].
     pub hash: String,
     pub admin: bool,
     /// In the order granted. A revoked one stays as `Privilege::None`.

@@ -5,6 +5,7 @@
 
 mod abandon;
 mod access;
+mod buckets;
 mod continuous_queries;
 mod decommission;
 mod losses;
@@ -37,6 +38,7 @@ use super::data::*;
 use super::error::MetaError;
 use super::feature::Feature;
 use super::shard_group;
+use super::users::NO_PASSWORD;
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
@@ -128,6 +130,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             write_limits::set(meta, database, name, *limits)?;
         }
         Command::Rename { plan } => check_name(&plan.to).and_then(|()| rename::rename(meta, plan))?,
+        Command::SetBucket { database, policy, bucket } => buckets::set(meta, database, policy, bucket)?,
         Command::DropRetentionPolicy { database, name } => {
             return Ok(drop_retention_policy(meta, database, name));
         }
@@ -202,6 +205,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::SetAdmin { user, admin } => user_mut(meta, user)?.admin = *admin,
         Command::CreateTokens { user, tokens } => users::create_tokens(meta, user, tokens)?,
+        Command::CreateTokenUser { name, admin, tokens } => {
+            users::create(meta, name, NO_PASSWORD, *admin)?;
+            users::create_tokens(meta, name, tokens)?
+        }
         Command::DropToken { user, name } => users::drop_token(meta, user, name)?,
         Command::SetSeriesLimit { database, max } => database_mut(meta, database)?.series_limit.set_max(*max),
         Command::SetSeriesStops { database, max, stops } => {
@@ -399,6 +406,7 @@ fn create_retention_policy(
     if make_default {
         database.default_retention_policy.clone_from(&policy.name);
     }
+    buckets::take_name(database, &policy.name);
     database.retention_policies.push(Arc::new(policy));
     Ok(())
 }
@@ -565,6 +573,7 @@ fn new_policy(meta: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicy
         subscriptions: Vec::new(),
         durable_subscriptions: Vec::new(),
         write_limits: Default::default(),
+        bucket: Default::default(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::access::{database_mut, grantees_mut, policy_mut};
+use super::buckets;
 use crate::data::{ClusterMeta, DeleteTarget};
 use crate::error::MetaError;
 use crate::loss::LostShard;
@@ -54,6 +55,7 @@ fn rename_policy(meta: &mut ClusterMeta, database: &str, old: &str, new: &str) -
     if is_taken {
         return Err(MetaError::RetentionPolicyExists);
     }
+    buckets::take_name(database_mut(meta, database)?, new);
     replace([&mut database_mut(meta, database)?.default_retention_policy], old, new);
     let removals = Arc::make_mut(&mut meta.removals);
     removals.retain(|it| it.database != database || it.retention_policy.as_deref() != Some(new));

@@ -74,6 +74,7 @@ fn take_policy(bytes: &mut &[u8]) -> Result<Arc<RetentionPolicyInfo>, Malformed>
         shard_groups: take_list(bytes, take_group)?.into_iter().collect(),
         subscriptions: BinaryCodec::take(bytes)?,
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: Default::default(),
     }))
 }

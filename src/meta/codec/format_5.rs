@@ -17,7 +17,8 @@ use prost::Message;
 use tidemark_engine::data::ShardGroupId;
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 
-use crate::data::{ClusterMeta, DatabaseInfo};
+use crate::bucket::{Bucket, BucketMapping, ImportedBucket};
+use crate::data::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
 use crate::durable_subscription::{DurableSubscription, SubscriptionId};
 use crate::feature::Feature;
 use crate::series_limit::{SeriesLimit, Stop};
@@ -35,6 +36,8 @@ pub(super) struct TaggedFields {
     series_limits: Vec<DatabaseLimit>,
     #[prost(message, repeated, tag = "4")]
     subscriptions: Vec<PolicySubscription>,
+    #[prost(message, repeated, tag = "5")]
+    buckets: Vec<PolicyBucket>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -102,28 +105,57 @@ struct PolicySubscription {
     destinations: Vec<String>,
 }
 
+#[derive(Clone, PartialEq, Message)]
+struct PolicyBucket {
+    #[prost(uint64, tag = "1")]
+    policy: u64,
+    /// Absent for [`Bucket::Plain`].
+    #[prost(message, optional, tag = "2")]
+    imported: Option<StoredBucket>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredBucket {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(message, repeated, tag = "3")]
+    mappings: Vec<StoredMapping>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredMapping {
+    #[prost(string, tag = "1")]
+    database: String,
+    #[prost(string, tag = "2")]
+    policy: String,
+}
+
 impl Fields for TaggedFields {
     fn of(meta: &ClusterMeta, level: u32) -> Self {
         let knows = |feature: Feature| level >= feature.level();
         let users = |feature| meta.users.iter().filter(move |_| knows(feature));
         let databases = meta.databases.iter().filter(|_| knows(Feature::SeriesLimits));
         let subscriptions = PolicySubscription::all_of(meta).filter(|_| knows(Feature::DurableSubscriptions));
+        let policies = meta.policies().filter(|_| knows(Feature::Buckets));
         Self {
             tokens: users(Feature::Tokens).filter_map(|user| UserTokens::of(user)).collect(),
             append_grants: users(Feature::AppendGrants).flat_map(|user| AppendGrant::all_of(user)).collect(),
             series_limits: databases.filter_map(|database| DatabaseLimit::of(database)).collect(),
             subscriptions: subscriptions.collect(),
+            buckets: policies.filter_map(|policy| PolicyBucket::of(policy)).collect(),
         }
     }
 
     fn into_restorable(self) -> Self {
-        let Self { tokens, append_grants, mut series_limits, subscriptions } = self;
+        let Self { tokens, append_grants, mut series_limits, subscriptions, buckets } = self;
         series_limits.iter_mut().for_each(|limit| limit.stops.clear());
-        Self { tokens, append_grants, series_limits, subscriptions }
+        Self { tokens, append_grants, series_limits, subscriptions, buckets }
     }
 
     fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
-        let Self { tokens, append_grants, series_limits, subscriptions } = self;
+        let Self { tokens, append_grants, series_limits, subscriptions, buckets } = self;
         let users = meta.users.edit().iter_mut().map(|user| (user.name.clone(), Arc::make_mut(user)));
         let (mut users, mut hashes) = (HashMap::<_, _>::from_iter(users), HashSet::new());
         for entry in tokens {
@@ -137,6 +169,7 @@ impl Fields for TaggedFields {
         }
         drop(users);
         series_limits.into_iter().try_for_each(|limit| limit.add_to(meta))?;
+        PolicyBucket::add_all_to(buckets, meta)?;
         subscriptions.into_iter().try_for_each(|subscription| subscription.add_to(meta))
     }
 }
@@ -224,6 +257,33 @@ impl PolicySubscription {
             policies.find(|it| it.id.0 == policy).filter(|it| is_unique && !it.has_subscription(&name));
         let policy = Arc::make_mut(policy.ok_or(Malformed("invalid durable subscription"))?);
         policy.durable_subscriptions.push(DurableSubscription { id: SubscriptionId(id), name, destinations });
+        Ok(())
+    }
+}
+
+impl PolicyBucket {
+    fn of(policy: &RetentionPolicyInfo) -> Option<Self> {
+        let imported = policy.bucket.imported().cloned().map(|ImportedBucket { id, name, mappings }| {
+            let mappings =
+                mappings.into_iter().map(|it| StoredMapping { database: it.database, policy: it.policy });
+            StoredBucket { id, name, mappings: mappings.collect() }
+        });
+        (policy.bucket != Bucket::Derived).then_some(Self { policy: policy.id.0, imported })
+    }
+
+    fn add_all_to(entries: Vec<Self>, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        let policies = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).retention_policies);
+        let mut policies = HashMap::<_, _>::from_iter(policies.map(|policy| (policy.id.0, policy)));
+        for Self { policy, imported } in entries {
+            let bucket = imported.map_or(Bucket::Plain, |StoredBucket { id, name, mappings }| {
+                let mappings =
+                    mappings.into_iter().map(|it| BucketMapping { database: it.database, policy: it.policy });
+                Bucket::Imported(Arc::new(ImportedBucket { id, name, mappings: mappings.collect() }))
+            });
+            let policy =
+                policies.remove(&policy).filter(|_| bucket.imported().is_none_or(ImportedBucket::is_valid));
+            Arc::make_mut(policy.ok_or(Malformed("invalid bucket"))?).bucket = bucket;
+        }
         Ok(())
     }
 }

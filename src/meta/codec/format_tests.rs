@@ -47,6 +47,7 @@ fn full_database() -> DatabaseInfo {
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: vec![SubscriptionInfo { name: "s".into(), mode: SubscriptionMode::Any, destinations }],
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: WriteLimits { future: 29, past: 30 },
     };
     let query = ContinuousQueryInfo { name: "cq".into(), query: "SELECT".into(), created_at: Some(31) };

@@ -184,7 +184,8 @@ format_3_struct!(RetentionPolicyInfo {
     shard_groups,
     subscriptions;
     durable_subscriptions,
-    write_limits
+    write_limits,
+    bucket
 });
 format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards; last_delete });
 binary_struct!(ShardInfo { id, epoch, owners });
@@ -432,6 +433,8 @@ binary_command! {
     91 => SetSeriesStops { database, max, stops },
     92 => CreateDurableSubscription { database, retention_policy, name, destinations },
     93 => AlterSubscription { database, retention_policy, name, destinations },
+    94 => SetBucket { database, policy, bucket },
+    95 => CreateTokenUser { name, admin, tokens },
 }
 
 #[cfg(test)]

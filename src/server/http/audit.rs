@@ -136,9 +136,14 @@ pub(super) fn describe_command(command: &Command) -> Change {
         | CreateShardGroupWithRange { database, retention_policy, .. } => {
             format!("create a shard group in {database}.{retention_policy}")
         }
+        SetBucket { database, policy, .. } => format!("set the bucket of {database}.{policy}"),
         SetSeriesLimit { database, max } => format!("set the series limit of {database} to {max}"),
         CreateUser { name, admin: true, .. } => format!("create administrator {name}"),
         CreateUser { name, .. } => format!("create user {name}"),
+        CreateTokenUser { name, admin, tokens } => {
+            let role = if *admin { "administrator" } else { "user" };
+            format!("create {role} {name} with tokens: {}", tokens.len())
+        }
         CreateTokens { user, tokens } => format!("create tokens for {user}: {}", tokens.len()),
         SetPrivilege { user, database, privilege } => {
             format!("grant {} on {database} to {user}", privilege.name())

@@ -183,7 +183,7 @@ impl Http {
             tracing::warn!(
                 address = %head.peer,
                 "an earlier tidemarkd has read the metadata, and its backups lack tokens, APPEND grants, \
-                 series limits and durable subscriptions; upgrade it"
+                 series limits, durable subscriptions and bucket names; upgrade it"
             );
         }
         Ok(bytes)
@@ -236,6 +236,8 @@ impl Http {
             | Command::SetPrivilege { .. }
             | Command::SetAppend { .. }
             | Command::CreateTokens { .. }
+            | Command::CreateTokenUser { .. }
+            | Command::SetBucket { .. }
             | Command::SetSeriesLimit { .. }
             | Command::CreateContinuousQuery { .. }
             | Command::RecordContinuousQueryRuns { .. }

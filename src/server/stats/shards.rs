@@ -208,6 +208,7 @@ mod tests {
             shard_groups: groups.iter().map(group).collect(),
             subscriptions: Vec::new(),
             durable_subscriptions: Vec::new(),
+            bucket: Default::default(),
             write_limits: Default::default(),
         })
     }

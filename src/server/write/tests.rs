@@ -55,6 +55,7 @@ fn database_info(id: u64, duration: i64) -> Arc<DatabaseInfo> {
             shard_groups: Default::default(),
             subscriptions: Vec::new(),
             durable_subscriptions: Vec::new(),
+            bucket: Default::default(),
             write_limits: Default::default(),
         })
     };

@@ -59,6 +59,7 @@ fn metadata() -> ClusterMeta {
         shard_groups: Default::default(),
         subscriptions: Vec::new(),
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: Default::default(),
     };
     for id in 0..500 {

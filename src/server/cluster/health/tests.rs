@@ -43,6 +43,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: Default::default(),
     };
     let database = DatabaseInfo {

@@ -48,6 +48,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
         durable_subscriptions: Vec::new(),
+        bucket: Default::default(),
         write_limits: Default::default(),
     };
     let database = DatabaseInfo {
