@@ -14,6 +14,7 @@ pub mod apply;
 mod backup_point;
 mod binding;
 mod bucket;
+mod bucket_lookup;
 mod catch_up;
 mod changes;
 pub mod codec;
@@ -51,9 +52,9 @@ pub use self::raft::{
 };
 pub use backup_point::BackupPoint;
 pub use bucket::{
-    BUCKET_MAPPINGS_MAX, BUCKET_NAME_BYTES_MAX, Bucket, BucketMapping, FoundPolicy, ImportedBucket,
-    PLAIN_POLICY,
+    BUCKET_MAPPINGS_MAX, BUCKET_NAME_BYTES_MAX, Bucket, BucketMapping, ImportedBucket, PLAIN_POLICY,
 };
+pub use bucket_lookup::FoundPolicy;
 pub use catch_up::{CatchUp, ExistingResults};
 pub use changes::{GroupChange, GroupIndex, ShardChange};
 pub use command::{

@@ -158,6 +158,24 @@ mod tests {
     }
 
     #[test]
+    fn token_user_is_created_with_all_tokens_or_not_at_all() {
+        let mut meta = with_users();
+        let mut check = |name: &str, ids: &[usize], expected| {
+            let tokens = ids.iter().map(|id| token("t", *id)).collect();
+            assert_eq!(
+                run(&mut meta, Command::CreateTokenUser { name: name.into(), admin: false, tokens }),
+                expected
+            );
+        };
+        check("a", &[1], Err(MetaError::UserExists));
+        check("c", &[1], Ok(()));
+        check("d", &[1], Err(MetaError::TokenHashInUse));
+        check("d", &[], Ok(()));
+        let (user, _) = meta.users.by_token(&token("t", 1).hash).unwrap();
+        assert_eq!([&user.name, &user.hash], ["c", crate::NO_PASSWORD]);
+    }
+
+    #[test]
     fn lookup_follows_drops_of_tokens_and_users() {
         let mut meta = with_users();
         run(&mut meta, create_command("a", &[("t", 1), ("u", 2)])).unwrap();

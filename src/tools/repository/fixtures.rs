@@ -23,6 +23,7 @@ pub(crate) fn meta(text: &str) -> ClusterMeta {
             shard_groups: Default::default(),
             subscriptions: Vec::new(),
             durable_subscriptions: Vec::new(),
+            bucket: Default::default(),
             write_limits: Default::default(),
         });
         DatabaseInfo {
