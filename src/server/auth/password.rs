@@ -41,6 +41,12 @@ mod tests {
     }
 
     #[test]
+    fn user_without_a_password_accepts_none() {
+        let hash = tidemark_meta::NO_PASSWORD;
+        assert!(!verify("", hash) && !verify(hash, hash));
+    }
+
+    #[test]
     fn hash_of_an_earlier_release_is_verified() {
         let hash = "$argon2id$v=19$m=19456,t=2,p=1$RwmcvcHitHvgzGjfoKHEbQ$\
                     hudwmNF7LEQ/T+ZX0pOzrN051lfY0jJc7Q4zp0RZE/E";

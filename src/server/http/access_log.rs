@@ -17,10 +17,12 @@ use tidemark_net::http1::{ESCAPED_IN_PARAMETERS, ResponseBody, response_length};
 
 use super::credentials::username_from_header;
 use super::head::FORWARDED_FOR;
+use super::head::Login;
 use super::log_queue::{LogQueue, truncated};
 use super::parameters::decode;
 use super::parameters::trim_query;
 use super::{Head, Parameters};
+use crate::auth::caller::LoginError;
 
 /// The logged length of a URL, and of a form.
 const TARGET_BYTES_MAX: usize = 64 << 10;
@@ -107,7 +109,10 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_
     // A token ignores the name that comes with it.
     let user = match (head.logged_caller(), head.parameters.get("u")) {
         (Some(caller), _) => caller.user.name.clone(),
-        (None, "") => loggable_user(&username_from_header(&head.parts.headers).unwrap_or_default()),
+        (None, "") => match &*head.login.borrow() {
+            Login::Failed(LoginError { user: Some(user), .. }) => user.name.clone(),
+            _ => loggable_user(&username_from_header(&head.parts.headers).unwrap_or_default()),
+        },
         (None, user) => loggable_user(user),
     };
     let (redactor, mut number) = (Redactor::for_request(head), itoa::Buffer::new());

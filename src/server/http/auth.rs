@@ -94,6 +94,11 @@ impl Http {
             RequestCredentials::Password { user, password } => {
                 self.credentials.check(&self.cores, &user, &password).await
             }
+            RequestCredentials::Pair(text) => {
+                let (user, password) = text.split_once(':').unwrap_or_default();
+                let login = self.credentials.check(&self.cores, user, password).await;
+                login.or_else(|failure| token::check(&meta, text.trim(), now()).unwrap_or(Err(failure)))
+            }
             RequestCredentials::Token(secret) => token::require(&meta, secret, now()),
             RequestCredentials::Bearer(secret) => match token::check(&meta, secret, now()) {
                 Some(result) => result,

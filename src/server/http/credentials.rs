@@ -16,6 +16,8 @@ pub(crate) enum RequestCredentials<'a> {
         user: Cow<'a, str>,
         password: Cow<'a, str>,
     },
+    /// `user:password`, or an imported token that has a colon.
+    Pair(&'a str),
     Token(&'a str),
     /// A token or a JSON Web Token.
     Bearer(&'a str),
@@ -50,20 +52,17 @@ fn from_header(headers: &HeaderMap) -> RequestCredentials<'_> {
             },
         );
     }
-    // InfluxDB 3 clients send with `Bearer` what those of InfluxDB 2 send with `Token`. Neither kind of token
-    // has a colon.
-    match rest.split_once(':') {
+    // InfluxDB 3 clients send with `Bearer` what those of InfluxDB 2 send with `Token`.
+    match rest.trim() {
         _ if !is("token") && !is("bearer") => RequestCredentials::Missing,
-        Some((user, password)) => {
-            RequestCredentials::Password { user: user.into(), password: password.into() }
-        }
-        None if is("bearer") => RequestCredentials::Bearer(rest.trim()),
-        None if rest.trim().is_empty() => RequestCredentials::Missing,
-        None => RequestCredentials::Token(rest.trim()),
+        text if text.contains(':') => RequestCredentials::Pair(rest),
+        text if is("bearer") => RequestCredentials::Bearer(text),
+        "" => RequestCredentials::Missing,
+        text => RequestCredentials::Token(text),
     }
 }
 
-/// Returns the username in a Basic or Token header, for logging.
+/// Returns the username in a Basic header, for logging. In other headers, it may be the start of a token.
 pub(crate) fn username_from_header(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
         RequestCredentials::Password { user, .. } => Some(user.into_owned()),
@@ -114,12 +113,20 @@ mod tests {
         };
         check("Basic dXNlcjpwYTpzcw==", password("user", "pa:ss"));
         check("basic dTo=", password("u", ""));
-        check("Token me:secret", password("me", "secret"));
-        check("Bearer me:secret", password("me", "secret"));
+        check("Token me:secret", RequestCredentials::Pair("me:secret"));
+        check("Bearer me:secret", RequestCredentials::Pair("me:secret"));
         check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi"));
         check("Basic ###", RequestCredentials::Missing);
         check("Digest x", RequestCredentials::Missing);
         check("token secret ", RequestCredentials::Token("secret"));
         check("Token", RequestCredentials::Missing);
+    }
+
+    #[test]
+    fn start_of_a_token_is_not_logged_as_a_username() {
+        for (header, expected) in [("Token a:b", None), ("Bearer a:b", None), ("Basic dTo=", Some("u"))] {
+            let headers = HeaderMap::from_iter([(AUTHORIZATION, HeaderValue::from_static(header))]);
+            assert_eq!(username_from_header(&headers).as_deref(), expected, "{header}");
+        }
     }
 }
