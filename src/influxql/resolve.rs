@@ -60,6 +60,80 @@ impl ResolvedStatement {
     pub fn retention_policy(&self) -> &str {
         &self.retention_policy
     }
+
+    /// Returns whether `matches` accepts the database and the name of a retention policy in which the
+    /// statement reads, writes or deletes points. It does not see default policies, or the objects of DDL.
+    pub fn names_policy(&self, matches: impl Fn(&str, &str) -> bool) -> bool {
+        use Statement::*;
+        let matches = |database: &str, policy: &str| !policy.is_empty() && matches(database, policy);
+        let in_measurement = |it: &Measurement| {
+            let database = it.database.as_deref().unwrap_or(&self.database);
+            it.retention_policy.as_deref().is_some_and(|policy| matches(database, policy))
+        };
+        let in_sources = |sources: &[Source]| any_measurement(sources, &in_measurement);
+        let in_select = |it: &SelectStatement| {
+            in_sources(&it.sources) || it.target.iter().any(|target| in_measurement(&target.measurement))
+        };
+        let in_show =
+            |sources: &[Source]| in_sources(sources) || matches(&self.database, &self.retention_policy);
+        match &self.statement {
+            Select(select) => in_select(select),
+            Explain(explain) => in_select(&explain.select),
+            CreateContinuousQuery(create) => in_select(&create.select),
+            Delete(delete) => in_sources(&delete.sources),
+            DropSeries(drop) => in_sources(&drop.sources),
+            ShowSeries(show) => in_show(&show.sources),
+            ShowFieldKeys(show) => in_show(&show.sources),
+            ShowCardinality(show) => in_show(&show.sources),
+            ShowTagValues(show) => in_show(&show.sources),
+            ShowMeasurements(show) => match &show.on {
+                Some(ShowOn { retention_policy: Some(NameOrAll::Name(policy)), .. }) => {
+                    matches(&self.database, policy)
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// Replaces each name that [`names_policy`](Self::names_policy) sees, if `new_name` returns one for it.
+    pub fn rename_policies<'n>(&mut self, new_name: impl Fn(&str, &str) -> Option<&'n str>) {
+        use Statement::*;
+        let rename = |database: &str, policy: &mut String| {
+            if let Some(name) = new_name(database, policy).filter(|_| !policy.is_empty()) {
+                name.clone_into(policy);
+            }
+        };
+        let database = self.database.as_str();
+        let in_measurement = |it: &mut Measurement| {
+            if let Some(policy) = &mut it.retention_policy {
+                rename(it.database.as_deref().unwrap_or(database), policy);
+            }
+        };
+        let in_sources = |sources: &mut [Source]| for_each_measurement(sources, &in_measurement);
+        let in_select = |it: &mut SelectStatement| {
+            in_sources(&mut it.sources);
+            it.target.iter_mut().for_each(|target| in_measurement(&mut target.measurement));
+        };
+        rename(database, &mut self.retention_policy);
+        match &mut self.statement {
+            Select(select) => in_select(select),
+            Explain(explain) => in_select(&mut explain.select),
+            CreateContinuousQuery(create) => in_select(&mut create.select),
+            Delete(delete) => in_sources(&mut delete.sources),
+            DropSeries(drop) => in_sources(&mut drop.sources),
+            ShowSeries(show) => in_sources(&mut show.sources),
+            ShowFieldKeys(show) => in_sources(&mut show.sources),
+            ShowCardinality(show) => in_sources(&mut show.sources),
+            ShowTagValues(show) => in_sources(&mut show.sources),
+            ShowMeasurements(show) => {
+                if let Some(ShowOn { retention_policy: Some(NameOrAll::Name(policy)), .. }) = &mut show.on {
+                    rename(database, policy);
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Returns the database that the statement itself names, such as in `ON db`. It overrides the request's
@@ -189,6 +263,23 @@ fn measurements(sources: &mut [Source]) -> impl Iterator<Item = &mut Measurement
     })
 }
 
+/// Returns whether `matches` accepts a measurement of the sources or their subqueries.
+fn any_measurement(sources: &[Source], matches: &impl Fn(&Measurement) -> bool) -> bool {
+    sources.iter().any(|source| match source {
+        Source::Measurement(measurement) => matches(measurement),
+        Source::Subquery(inner) => any_measurement(&inner.sources, matches),
+    })
+}
+
+fn for_each_measurement(sources: &mut [Source], visit: &impl Fn(&mut Measurement)) {
+    for source in sources {
+        match source {
+            Source::Measurement(measurement) => visit(measurement),
+            Source::Subquery(inner) => for_each_measurement(&mut inner.sources, visit),
+        }
+    }
+}
+
 fn qualify(measurement: &mut Measurement, database: &str, policy: &str) {
     for (name, default) in
         [(&mut measurement.database, database), (&mut measurement.retention_policy, policy)]
@@ -232,6 +323,33 @@ mod tests {
             let resolved = ResolvedStatement::new(original.clone(), "db", "rp");
             assert_eq!((&*resolved.statement().to_string(), resolved.database()), (expected, database));
             assert_eq!(resolved.original(), &original);
+        }
+    }
+
+    #[test]
+    fn policies_of_points_are_renamed_and_those_of_ddl_are_not() {
+        // `@` marks the names that change.
+        for text in [
+            "SELECT v FROM db.@.m, other.old.m",
+            "SELECT v INTO db.@.n FROM db..m",
+            "EXPLAIN SELECT v FROM (SELECT v FROM db.@.m)",
+            "CREATE CONTINUOUS QUERY q ON db BEGIN SELECT v INTO db..n FROM db.@.m END",
+            "DELETE FROM @.m",
+            "SHOW SERIES FROM db.@.m",
+            "SHOW FIELD KEYS FROM db.@.m",
+            "SHOW SERIES EXACT CARDINALITY FROM db.@.m",
+            "SHOW TAG VALUES FROM @.m WITH KEY = k",
+            "SHOW MEASUREMENTS ON db.@",
+            "SELECT v FROM db..m",
+            "DROP RETENTION POLICY old ON db",
+        ] {
+            let resolve =
+                |name| ResolvedStatement::new(parse_statement(&text.replace('@', name)).unwrap(), "db", "");
+            let is_old = |database: &str, policy: &str| (database, policy) == ("db", "old");
+            let mut resolved = resolve("old");
+            assert_eq!(resolved.names_policy(is_old), text.contains('@'), "{text}");
+            resolved.rename_policies(|database, policy| is_old(database, policy).then_some("new"));
+            assert_eq!(resolved.statement(), resolve("new").statement(), "{text}");
         }
     }
 

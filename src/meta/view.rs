@@ -4,7 +4,7 @@
 //! command is acknowledged only after every core of the node has installed its result, so a client sees the
 //! effect on every connection.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -16,12 +16,15 @@ use super::data::ClusterMeta;
 #[derive(Clone, Default)]
 pub struct View {
     meta: Rc<RefCell<Arc<ClusterMeta>>>,
+    has_imported_buckets: Rc<Cell<bool>>,
     installed: Signal,
 }
 
 impl View {
     pub fn new(meta: Arc<ClusterMeta>) -> Self {
-        Self { meta: Rc::new(RefCell::new(meta)), installed: Signal::new() }
+        let view = Self::default();
+        view.install(meta);
+        view
     }
 
     /// Returns the current metadata. Hold it for no longer than one request.
@@ -30,10 +33,17 @@ impl View {
         self.meta.borrow().clone()
     }
 
+    /// Returns whether the current metadata has imported buckets. If not, writes skip the search for one.
+    #[inline]
+    pub fn has_imported_buckets(&self) -> bool {
+        self.has_imported_buckets.get()
+    }
+
     /// Installs `meta` unless it is older than the current metadata.
     pub fn install(&self, meta: Arc<ClusterMeta>) {
         let mut current = self.meta.borrow_mut();
         if meta.index >= current.index {
+            self.has_imported_buckets.set(meta.imported_buckets().next().is_some());
             *current = meta;
             self.installed.raise();
         }

@@ -44,6 +44,7 @@ mod v3;
 pub(crate) mod waiting;
 mod write;
 mod write_report;
+mod write_target;
 
 pub(crate) use access_log::AccessLog;
 pub(crate) use head::Head;

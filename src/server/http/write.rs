@@ -11,6 +11,7 @@ use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length
 use super::rejects::reserve_for_checks;
 use super::reply::HttpResult;
 use super::write_report::WriteReport;
+use super::write_target::WriteTarget;
 use super::{Head, Http, reply};
 use crate::auth::caller::Caller;
 use crate::cores::counters::{self, GaugeGuard};
@@ -35,13 +36,6 @@ const COMPRESSIONS: [&str; 10] =
 
 /// Enough of a body to tell compressed data from text.
 const SAMPLE_BYTES: usize = 4 << 10;
-
-/// The destination and precision of a write.
-pub(crate) struct WriteTarget<'a> {
-    pub database: &'a str,
-    pub retention_policy: &'a str,
-    pub precision: Precision,
-}
 
 /// The destination for which a write was authorized, and the write's consistency level.
 #[derive(Clone, Copy)]
@@ -78,16 +72,13 @@ impl Http {
             "us" | "µ" => Some(Precision::Nanosecond),
             token => Precision::from_token(token),
         };
-        let target = WriteTarget {
-            database: parameters.get("db"),
-            retention_policy: parameters.get("rp"),
-            precision: precision
-                .ok_or_else(|| WriteError::InvalidPrecision(parameters.get("precision").to_owned()))?,
-        };
+        let precision =
+            precision.ok_or_else(|| WriteError::InvalidPrecision(parameters.get("precision").to_owned()))?;
+        let target = WriteTarget::new(parameters.get("db"), parameters.get("rp"), precision);
         self.write_to(head, target, caller, body, report).await
     }
 
-    /// Handles a 2.x write, where `bucket` is `database/policy`.
+    /// Handles a 2.x write, which names a bucket.
     pub(crate) async fn write_v2(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let caller = self.authenticate(head).await?;
         let token = head.parameters.get("precision");
@@ -108,19 +99,19 @@ impl Http {
                 "bucket name \"\" is missing a slash; not in \"database/retention-policy\" format",
             ));
         }
-        let (database, retention_policy) = bucket.split_once('/').unwrap_or((bucket, ""));
-        if database.is_empty() {
+        let target = WriteTarget::of_bucket(bucket, precision);
+        if target.lacks_database(self.cores.view()) {
             return Err(ApiError::not_found(format!(
                 "bucket name \"{bucket}\" is in db/rp form but has an empty database"
             )));
         }
-        self.write_to(head, WriteTarget { database, retention_policy, precision }, caller, body, None).await
+        self.write_to(head, target, caller, body, None).await
     }
 
     async fn write_to(
         self: &Rc<Self>,
         head: &Head,
-        target: WriteTarget<'_>,
+        mut target: WriteTarget<'_>,
         caller: Option<Caller>,
         body: RequestBody,
         report: Option<&mut WriteReport>,
@@ -131,7 +122,7 @@ impl Http {
         let started_ns = self.cores.runtime().monotonic_ns();
 
         self.authorize_console_change(head)?;
-        let authorized = self.authorize_target(head, &target, caller).await?;
+        let authorized = self.authorize_target(head, &mut target, caller).await?;
         let path = forward_path(head)?;
         if path.contains(self.cores.view().current().cluster_id) {
             return self.discard_looped_write(head, &target, &path, body).await;
@@ -142,7 +133,7 @@ impl Http {
             && Encoding::from_headers(&head.parts.headers) == Encoding::Identity
             && !may_be_compressed(head)
             && !self.config.http.write_tracing
-            && !self.should_buffer_bodies(target.database)
+            && !self.should_buffer_bodies(&target.database)
             && let Some(streaming) = self
                 .writer
                 .begin_streaming(self.write_request(&target, authorized, head), &path)
@@ -157,7 +148,7 @@ impl Http {
         // The memory for a report is reserved first, because a client can repeat only what was not stored.
         let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
         let body = body.with_headroom(if report.is_some() { check_bytes(length) } else { 0 });
-        let (body, mut memory) = self.read_lines(head, target.database, body).await?.into_parts();
+        let (body, mut memory) = self.read_lines(head, &target.database, body).await?.into_parts();
         if report.is_some() {
             self.boxed(head, reserve_for_checks(&body, &mut memory)).await?;
         }
@@ -211,10 +202,10 @@ impl Http {
                         metadata is not a copy of this one's";
             return Err(ApiError::new(508, text));
         }
-        if self.log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {
+        if self.log_limiter.try_acquire(&target.database, self.cores.runtime().wall_ns()) {
             tracing::warn!(
-                database = target.database,
-                retention_policy = target.retention_policy,
+                database = &*target.database,
+                retention_policy = &*target.retention_policy,
                 "discarding writes that a subscription sent back to this cluster; check SHOW SUBSCRIPTIONS"
             );
         }
@@ -222,32 +213,35 @@ impl Http {
     }
 
     /// Checks the database, privilege and consistency level, in InfluxDB's order. The caller must
-    /// authenticate first, so that anonymous clients cannot discover which databases exist.
+    /// authenticate first, so that anonymous clients cannot discover which databases exist. Gives `target`
+    /// the real names of its destination.
     pub(crate) async fn authorize_target(
         &self,
         head: &Head,
-        target: &WriteTarget<'_>,
+        target: &mut WriteTarget<'_>,
         caller: Option<Caller>,
     ) -> Result<AuthorizedWrite, ApiError> {
-        let (database, policy) = (target.database, target.retention_policy);
-        if database.is_empty() {
+        let view = self.cores.view();
+        if target.lacks_database(view) {
             return Err(WriteError::DatabaseRequired.into());
         }
         // This comes before the lookups, because clients discard a batch whose database is not found.
         let consistency = Consistency::from_token(head.parameters.get("consistency"));
         self.writer.admit(consistency.unwrap_or_default()).await?;
-        if self.cores.view().current().retention_policy(database, policy).is_none() {
+        let mut found = target.find_exact(view);
+        if found.is_none() {
             // Another node may have just created the database or policy, so wait for the latest metadata.
             self.cores.catch_up().await;
+            found = target.find(view);
         }
-        let meta = self.cores.view().current();
-        let Some(destination_id) = meta.container_id(database, policy) else {
+        let (meta, database) = (view.current(), &*target.database);
+        let Some(destination_id) = found else {
             return Err(WriteError::DatabaseNotFound(database.to_owned()).into());
         };
         // Read the grants again, because a rename may have changed them since the user was authenticated.
         let user = caller.map(|caller| caller.current_user(&meta, self.cores.runtime().wall_ns()));
         self.authorize_write(user.transpose()?, database)?;
-        if head.parts.uri.path() == "/api/v2/write" && meta.retention_policy(database, policy).is_none() {
+        if head.parts.uri.path() == "/api/v2/write" && destination_id.retention_policy.is_none() {
             return Err(ApiError::not_found(format!(
                 "bucket not found: {:?}",
                 head.parameters.get("bucket")
@@ -261,13 +255,13 @@ impl Http {
 
     pub(crate) fn write_request<'t>(
         &self,
-        target: &WriteTarget<'t>,
+        target: &'t WriteTarget<'_>,
         authorized: AuthorizedWrite,
         head: &Head,
     ) -> WriteRequest<'t> {
         WriteRequest {
-            database: target.database,
-            retention_policy: target.retention_policy,
+            database: &target.database,
+            retention_policy: &target.retention_policy,
             destination_id: Some(authorized.destination_id),
             precision: target.precision,
             consistency: authorized.consistency,

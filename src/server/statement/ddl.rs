@@ -126,7 +126,24 @@ fn limits_change(options: WriteLimitOptions) -> Option<WriteLimitsChange> {
     (!options.is_empty()).then_some(WriteLimitsChange { future: options.future, past: options.past })
 }
 
+/// Agents create their database at startup. If its name is only a mapping, that would divert their writes.
+fn refuse_mapped_name(meta: &ClusterMeta, name: &str) -> Result<()> {
+    if meta.database(name).is_some() {
+        return Ok(());
+    }
+    match meta.imported_buckets().find(|(_, bucket)| bucket.mappings.iter().any(|it| it.database == name)) {
+        None => Ok(()),
+        Some(((database, policy), _)) => Err(QueryError::statement(format!(
+            "writes to {name} are mapped to {}.{}; add WITH NAME autogen to create a separate database",
+            database.name, policy.name
+        ))),
+    }
+}
+
 pub(crate) async fn create_database(environment: &impl Environment, create: &CreateDatabase) -> Result<()> {
+    if create.retention_policy.is_none() {
+        refuse_mapped_name(&environment.meta(), &create.name)?;
+    }
     let spec = create.retention_policy.as_ref().map(|policy| RetentionPolicySpec {
         name: policy.name.clone().unwrap_or_default(),
         duration: policy.duration,

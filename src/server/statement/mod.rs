@@ -5,6 +5,7 @@
 //! through [`Environment`], so tests can run statements against in-memory metadata.
 
 mod admission;
+mod aliases;
 pub(crate) mod cluster_queries;
 mod ddl;
 pub(crate) mod delete;

@@ -1,5 +1,6 @@
 //! The HTTP API and the other inputs.
 
+mod bucket_names;
 mod clients;
 mod connections;
 mod console;

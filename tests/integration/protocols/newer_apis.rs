@@ -7,7 +7,7 @@ use crate::tools::foreign_files::ONE_CORE;
 
 /// Sends a request such as `GET /path`, checks its status, and returns its JSON body, if any.
 #[track_caller]
-fn send(client: &Client, request: &str, body: impl ToString, status: u16) -> Value {
+pub(super) fn send(client: &Client, request: &str, body: impl ToString, status: u16) -> Value {
     let (method, path) = request.split_once(' ').expect("expected a method and a path");
     let reply = client.request(method, path, &[], body.to_string().as_bytes());
     assert_eq!(reply.status, status, "{request} {}: {}", body.to_string(), reply.body);
@@ -16,7 +16,7 @@ fn send(client: &Client, request: &str, body: impl ToString, status: u16) -> Val
 
 /// Returns the rows of the first series of a query in `db`, or null if there is none.
 #[track_caller]
-fn rows(client: &Client, query: &str) -> Value {
+pub(super) fn rows(client: &Client, query: &str) -> Value {
     let response = send(client, &format!("POST /query?db=db&epoch=ns&q={}", encode(query)), "", 200);
     assert!(response["results"][0]["error"].is_null(), "{query}: {response}");
     response["results"][0]["series"][0]["values"].clone()

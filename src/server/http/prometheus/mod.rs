@@ -27,7 +27,7 @@ use tidemark_runtime::PlainError;
 use super::memory::{grow_query, query_claim, query_too_large};
 use super::rejects::senders;
 use super::reply::HttpResult;
-use super::write::WriteTarget;
+use super::write_target::WriteTarget;
 use super::{Head, Http, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
@@ -57,12 +57,9 @@ impl Http {
         counters::add(&counters.prometheus_writes, 1);
         let caller = self.authenticate(head).await?;
         check_content_type(head.header(CONTENT_TYPE))?;
-        let target = WriteTarget {
-            database: head.parameters.get("db"),
-            retention_policy: head.parameters.get("rp"),
-            precision: Precision::Nanosecond,
-        };
-        let authorized = self.authorize_target(head, &target, caller).await?;
+        let mut target =
+            WriteTarget::new(head.parameters.get("db"), head.parameters.get("rp"), Precision::Nanosecond);
+        let authorized = self.authorize_target(head, &mut target, caller).await?;
         let (message, mut memory) = self.snappy_body(&self.pools.writes, head, body, batch_bytes).await?;
         let request = self.write_request(&target, authorized, head);
         let mut totals = WriteTotals::default();

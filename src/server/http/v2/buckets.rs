@@ -1,17 +1,21 @@
 //! `/api/v2/buckets`: lists, creates, changes and drops retention policies.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::apply::{DEFAULT_REPLICAS_MAX, apply};
-use tidemark_meta::{ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo};
+use tidemark_meta::{
+    Bucket, ClusterMeta, Command, FoundPolicy, ImportedBucket, PLAIN_POLICY, Privilege,
+    RetentionPolicyChange, RetentionPolicyInfo,
+};
 use tidemark_net::http1::RequestBody;
 
 use super::organizations::ORGANIZATION_ID;
-use super::request::{BucketName, Request, UNNAMED_POLICY};
+use super::request::{BucketName, FoundBucket, Lookup, Request, listed_bucket};
 use crate::auth::caller::bounded;
 use crate::error::ApiError;
 use crate::http::head::Change;
@@ -66,14 +70,23 @@ impl Http {
                 _ => reply::json(200, &list(&request).await?),
             });
         };
-        let bucket = BucketName::parse(&id)?;
-        if matches!(head.parts.method, Method::PATCH | Method::DELETE) {
+        let is_change = matches!(head.parts.method, Method::PATCH | Method::DELETE);
+        let lookup: Lookup = if is_change { ClusterMeta::bucket_by_id } else { listed_bucket };
+        let known = lookup(&self.cores.view().current(), &id).map(FoundBucket::new);
+        let bucket = match &known {
+            Some(known) if known.policy.bucket.imported().is_some() => known.real_name(),
+            _ => BucketName::parse(&id)?,
+        };
+        if is_change {
             // A logged URL ends at its first escape, and clients escape the slash of the ID.
             let text = format!("{} {BUCKET_PATH}{}", head.parts.method, bounded(&id));
             let database = bucket.database.to_owned();
             head.change.replace(Change::Statements { database, text, has_secret: false });
         }
-        if bucket.policy.is_empty() && head.parts.method != Method::GET {
+        if bucket.policy.is_empty()
+            && head.parts.method != Method::GET
+            && ImportedBucket::parse_id(&id).is_none()
+        {
             let text = format!("illegal bucket ID {id:?}: use the form \"database/retention-policy\"");
             return Err(ApiError::bad_request(text));
         }
@@ -81,34 +94,47 @@ impl Http {
             return Err(ApiError::not_found("bucket labels, members and owners are not supported"));
         }
         match head.parts.method {
-            Method::PATCH => Ok(reply::json(200, &update(&request, bucket, body).await?)),
+            Method::PATCH => Ok(reply::json(200, &update(&request, &id, body).await?)),
             Method::DELETE => {
-                request.require(Privilege::Write, bucket.database)?;
-                request.find(bucket).await?;
-                request.execute(bucket.database, &format!("DROP {}", bucket.clause())).await?;
+                let found = request.find(Privilege::Write, &id, lookup).await?;
+                request.execute(&found.database, &format!("DROP {}", found.real_name().clause())).await?;
                 Ok(reply::no_content())
             }
-            _ => {
-                request.require(Privilege::Read, bucket.database)?;
-                Ok(reply::json(200, &describe(&request, bucket).await?))
-            }
+            _ => Ok(reply::json(200, &to_json(&request.find(Privilege::Read, &id, lookup).await?))),
         }
     }
+}
+
+fn name_in_use(name: &str) -> ApiError {
+    ApiError::new(422, format!("bucket with name {name} already exists"))
+}
+
+/// Returns the imported bucket whose senders use `name`, as its ID, its name or a mapping.
+fn imported_as<'m>(meta: &'m ClusterMeta, name: &str) -> Option<FoundPolicy<'m>> {
+    let BucketName { database, policy } = BucketName::new(name);
+    let is_mapping = |(_, found): &FoundPolicy<'_>| {
+        found.bucket.imported().is_some_and(|it| it.has_mapping(database, policy))
+    };
+    meta.imported_bucket(name).or_else(|| meta.write_destination(database, policy).filter(is_mapping))
 }
 
 async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiError> {
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
-    let mut bucket = BucketName::parse(settings.name.as_deref().unwrap_or_default())?;
+    let name = settings.name.as_deref().unwrap_or_default();
+    let mut bucket = BucketName::parse(name)?;
     // The Python client sends "0" by default.
     let rp = settings.rp.as_deref().filter(|name| !["", "0"].contains(name));
     request.http.cores.catch_up().await;
     let meta = request.http.cores.view().current();
+    if imported_as(&meta, name).is_some() {
+        return Err(name_in_use(name));
+    }
     let is_plain = bucket.policy.is_empty();
     if is_plain {
-        let policy = rp.unwrap_or(UNNAMED_POLICY);
+        let policy = rp.unwrap_or(PLAIN_POLICY);
         if meta.retention_policy(bucket.database, "").is_some_and(|default| default.name != policy) {
-            return Err(ApiError::new(422, format!("bucket with name {bucket} already exists")));
+            return Err(name_in_use(name));
         }
         bucket.policy = policy;
     }
@@ -139,17 +165,21 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
         }
     };
     request.execute(bucket.database, &statement).await?;
-    describe(request, bucket).await
+    Ok(to_json(&request.find_changed(bucket).await?))
 }
 
-async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody) -> Result<Value, ApiError> {
+async fn update(request: &Request<'_>, id: &str, body: RequestBody) -> Result<Value, ApiError> {
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
-    let policy = request.find(bucket).await?;
-    let meta = request.http.cores.view().current();
-    let renamed = match settings.name.as_deref() {
-        None | Some("") => bucket,
-        Some(name) if name == bucket.database && bucket.is_default(&meta) => bucket,
+    let found = request.find(Privilege::Write, id, ClusterMeta::bucket_by_id).await?;
+    let (meta, bucket) = (request.http.cores.view().current(), found.real_name());
+    let new_name = settings.name.as_deref().filter(|name| !name.is_empty() && *name != found.listed_name());
+    let renamed = match new_name {
+        None => bucket,
+        Some(name) if imported_as(&meta, name).is_some_and(|(_, it)| it.id != found.policy.id) => {
+            return Err(name_in_use(name));
+        }
+        Some(name) if name == bucket.database && found.is_default => bucket,
         Some(name) => BucketName::parse(name)?,
     };
     if renamed.database != bucket.database {
@@ -158,18 +188,25 @@ async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody
     if renamed.policy.is_empty() {
         return Err(ApiError::bad_request(format!("\"{renamed}\" is the name of the default policy")));
     }
-    let rule = fit_shard_groups(settings.rule()?, &policy);
+    let rule = fit_shard_groups(settings.rule()?, &found.policy);
     check_rule(rule, bucket, &meta)?;
     let changes = duration_clauses(rule);
     // A shorter duration deletes data, so it comes last and takes effect only if the request succeeds.
     if renamed != bucket {
-        let statement = format!("ALTER {} RENAME TO {}", bucket.clause(), quote_ident(renamed.policy));
-        request.execute(bucket.database, &statement).await?;
+        request.execute(bucket.database, &bucket.rename_to(renamed.policy)).await?;
+    }
+    match (new_name, &found.policy.bucket) {
+        (None, _) | (_, Bucket::Derived) => {}
+        (Some(_), Bucket::Plain) => request.set_bucket(&found, Bucket::Derived).await?,
+        (Some(name), Bucket::Imported(old)) => {
+            let new = ImportedBucket { name: name.to_owned(), ..ImportedBucket::clone(old) };
+            request.set_bucket(&found, Bucket::Imported(Arc::new(new))).await?;
+        }
     }
     if !changes.is_empty() {
         request.execute(bucket.database, &format!("ALTER {}{changes}", renamed.clause())).await?;
     }
-    describe(request, renamed).await
+    Ok(to_json(&request.find_changed(renamed).await?))
 }
 
 /// Makes `rule` derive the shard group duration if the current one exceeds the new retention period.
@@ -219,8 +256,7 @@ async fn list(request: &Request<'_>) -> Result<Value, ApiError> {
         if offset > 0 {
             return Err(ApiError::bad_request("\"offset\" and \"after\" cannot be combined"));
         }
-        let BucketName { database, policy } = BucketName::new(after);
-        let id = meta.retention_policy(database, policy).map(|policy| policy.id);
+        let id = listed_bucket(&meta, after).map(|(_, policy)| policy.id);
         let position = buckets.iter().position(|(_, policy)| Some(policy.id) == id);
         offset = 1 + position.ok_or_else(|| ApiError::not_found(format!("bucket not found: {after:?}")))?;
     }
@@ -229,21 +265,15 @@ async fn list(request: &Request<'_>) -> Result<Value, ApiError> {
     if end < buckets.len() {
         links["next"] = format!("/api/v2/buckets?limit={limit}&offset={end}").into();
     }
-    let page =
-        buckets.iter().take(end).skip(offset).map(|(database, policy)| to_json(&meta, database, policy));
+    let page = buckets.iter().take(end).skip(offset).map(|found| to_json(&FoundBucket::new(*found)));
     Ok(json!({"links": links, "buckets": page.collect::<Value>()}))
 }
 
-async fn describe(request: &Request<'_>, bucket: BucketName<'_>) -> Result<Value, ApiError> {
-    let policy = request.find(bucket).await?;
-    Ok(to_json(&request.http.cores.view().current(), bucket.database, &policy))
-}
-
-fn to_json(meta: &ClusterMeta, database: &str, policy: &RetentionPolicyInfo) -> Value {
-    let bucket = BucketName { database, policy: &policy.name };
+fn to_json(bucket: &FoundBucket) -> Value {
+    let policy = &bucket.policy;
     json!({
-        "id": bucket.to_string(),
-        "name": bucket.listed_name(meta),
+        "id": bucket.id(),
+        "name": bucket.listed_name(),
         "orgID": ORGANIZATION_ID,
         "type": "user",
         "rp": policy.name,

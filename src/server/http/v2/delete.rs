@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use serde::Deserialize;
-use tidemark_meta::Privilege;
+use tidemark_meta::{ClusterMeta, Privilege};
 use tidemark_model::TimeRange;
 use tidemark_net::http1::RequestBody;
 
 use super::predicate::Predicate;
-use super::request::{BucketName, Request};
+use super::request::Request;
 use crate::error::ApiError;
 use crate::http::reply::HttpResult;
 use crate::http::{Head, Http, reply};
@@ -29,8 +29,8 @@ impl Http {
     pub(crate) async fn delete_v2(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let request = Request::authenticate(self, head).await?;
         let bucket = match (head.parameters.get("bucket"), head.parameters.get("bucketID")) {
-            (name, "") | ("", name) => BucketName::new(name),
-            (name, id) if name == id => BucketName::new(name),
+            (name, "") | ("", name) => name,
+            (name, id) if name == id => name,
             _ => return Err(ApiError::bad_request("\"bucket\" and \"bucketID\" differ")),
         };
         if let Some(name) = REJECTED_PARAMETERS.into_iter().find(|name| head.parameters.find(name).is_some())
@@ -40,7 +40,7 @@ impl Http {
                  predicate in the request body"
             )));
         }
-        request.require(Privilege::Write, bucket.database)?;
+        request.require(Privilege::Write, bucket, ClusterMeta::find_bucket)?;
         let body: DeleteBody = request.read_json(body).await?;
         let (start, stop) = (parse_time("start", &body.start)?, parse_time("stop", &body.stop)?);
         // `stop` is excluded, as in InfluxDB 1. Clients of InfluxDB 2 name one instant with equal bounds.
@@ -50,8 +50,8 @@ impl Http {
         }
         let predicate = Predicate::parse(body.predicate.as_deref().unwrap_or_default())
             .map_err(|reason| ApiError::bad_request(format!("invalid delete predicate: {reason}")))?;
-        let policy = request.find(bucket).await?;
-        request.execute(bucket.database, &predicate.to_statement(&policy.name, time)).await?;
+        let found = request.find(Privilege::Write, bucket, ClusterMeta::find_bucket).await?;
+        request.execute(&found.database, &predicate.to_statement(&found.policy.name, time)).await?;
         Ok(reply::no_content())
     }
 }

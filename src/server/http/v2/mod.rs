@@ -1,8 +1,8 @@
 //! The management routes of the InfluxDB 2 API. A *bucket* is a retention policy, named `database/policy`.
-//! A plain name means the default policy of that database.
+//! A plain name means the default policy of that database. An imported bucket keeps its own ID and name.
 //!
-//! Every change is translated to InfluxQL, so it has the privileges, protections and guarantees of the same
-//! statement in `/query`.
+//! Every change of a policy is translated to InfluxQL, so it has the privileges, protections and guarantees
+//! of the same statement in `/query`.
 
 mod buckets;
 mod delete;

@@ -6,9 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use tidemark_influxql::{parse_statement, quote_ident};
+use tidemark_influxql::{ResolvedStatement, parse_statement, quote_ident};
 use tidemark_memory::Reservation;
-use tidemark_meta::{ClusterMeta, MetaError, Privilege, RetentionPolicyInfo};
+use tidemark_meta::{
+    Bucket, ClusterMeta, Command, FoundPolicy, MetaError, PLAIN_POLICY, Privilege, RetentionPolicyInfo,
+};
 use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
@@ -16,7 +18,7 @@ use tidemark_query::result::DiscardSink;
 use crate::auth::caller::Caller;
 use crate::auth::privilege;
 use crate::error::ApiError;
-use crate::http::audit::describe_statements;
+use crate::http::audit::{describe_command, describe_statements};
 use crate::http::head::Change;
 use crate::http::memory::{grow_query, query_claim};
 use crate::http::query_text::INLINE_PARSE_BYTES_MAX;
@@ -29,11 +31,55 @@ const BODY_BYTES_MAX: u64 = INLINE_PARSE_BYTES_MAX as u64;
 /// The most memory that one byte of a body takes as JSON, as a statement, and as its syntax tree.
 pub(super) const EXPANSION: u64 = 128;
 
-/// The policy of a bucket that was created with a plain name. It cannot be `autogen`, because clients know
-/// those policies as `database/autogen`.
-pub(super) const UNNAMED_POLICY: &str = "_bucket";
+/// One of the ways to find a bucket by a client's text.
+pub(super) type Lookup = for<'m> fn(&'m ClusterMeta, &str) -> Option<FoundPolicy<'m>>;
 
-/// The name of a bucket, which is also its ID.
+/// Finds a bucket by its ID or name. It follows no mapping or alias, because clients drop a bucket by looking
+/// up its name, and must not find another one when they try again.
+pub(super) fn listed_bucket<'m>(meta: &'m ClusterMeta, name: &str) -> Option<FoundPolicy<'m>> {
+    meta.imported_bucket(name).or_else(|| meta.bucket_by_id(name)).or_else(|| {
+        let database = meta.database(name.strip_suffix('/').unwrap_or(name))?;
+        Some((&**database, database.retention_policy("")?))
+    })
+}
+
+/// A bucket as it was at the time of its lookup.
+pub(super) struct FoundBucket {
+    pub database: String,
+    pub policy: Arc<RetentionPolicyInfo>,
+    pub is_default: bool,
+}
+
+impl FoundBucket {
+    pub(super) fn new((database, policy): FoundPolicy<'_>) -> Self {
+        let is_default = database.default_retention_policy == policy.name;
+        Self { database: database.name.clone(), policy: Arc::clone(policy), is_default }
+    }
+
+    pub(super) fn real_name(&self) -> BucketName<'_> {
+        BucketName { database: &self.database, policy: &self.policy.name }
+    }
+
+    /// Returns the ID that responses show. It is never a database alone, because the default can change.
+    pub(super) fn id(&self) -> String {
+        match &self.policy.bucket {
+            Bucket::Derived => self.real_name().to_string(),
+            Bucket::Plain => format!("{}/{PLAIN_POLICY}", self.database),
+            Bucket::Imported(bucket) => format!("{:016x}", bucket.id),
+        }
+    }
+
+    /// Returns the name that responses show.
+    pub(super) fn listed_name(&self) -> String {
+        match self.policy.bucket.imported() {
+            Some(bucket) => bucket.name.clone(),
+            None if self.is_default && self.policy.is_plain_bucket() => self.database.clone(),
+            None => self.real_name().to_string(),
+        }
+    }
+}
+
+/// The names of a database and a policy, written as `database/policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BucketName<'a> {
     pub database: &'a str,
@@ -61,19 +107,14 @@ impl<'a> BucketName<'a> {
         Ok(bucket)
     }
 
-    pub(super) fn is_default(self, meta: &ClusterMeta) -> bool {
-        meta.retention_policy(self.database, "").is_some_and(|default| default.name == self.policy)
-    }
-
-    /// Returns the name that responses show. The ID always has both parts, because the default can change.
-    pub(super) fn listed_name(self, meta: &ClusterMeta) -> String {
-        let is_plain = self.policy == UNNAMED_POLICY && self.is_default(meta);
-        if is_plain { self.database.to_owned() } else { self.to_string() }
-    }
-
     /// Returns the words that name the policy in InfluxQL.
     pub(super) fn clause(self) -> String {
         format!("RETENTION POLICY {} ON {}", quote_ident(self.policy), quote_ident(self.database))
+    }
+
+    /// Returns the statement that renames the policy.
+    pub(super) fn rename_to(self, policy: &str) -> String {
+        format!("ALTER {} RENAME TO {}", self.clause(), quote_ident(policy))
     }
 }
 
@@ -111,20 +152,18 @@ impl<'a> Request<'a> {
         Some(parameters::decode(&self.head.parts.uri.path().strip_prefix(prefix)?.replace('+', "%2B")))
     }
 
-    /// Returns the database and policy of each bucket that the user may read. `filters` are the parameters
-    /// that can select one bucket.
+    /// Returns the buckets that the user may read. `filters` are the parameters that can select one bucket.
     pub(super) fn readable_buckets<'m>(
         &self,
         meta: &'m ClusterMeta,
         filters: [&str; 2],
-    ) -> Vec<(&'m str, &'m RetentionPolicyInfo)> {
+    ) -> Vec<FoundPolicy<'m>> {
         let mut buckets = Vec::new();
         for database in meta.databases.iter().filter(|it| self.has_privilege(Privilege::Read, &it.name)) {
-            buckets.extend(database.retention_policies.iter().map(|it| (database.name.as_str(), &**it)));
+            buckets.extend(database.retention_policies.iter().map(|it| (&**database, it)));
         }
         for name in filters.iter().map(|it| self.head.parameters.get(it)).filter(|name| !name.is_empty()) {
-            let BucketName { database, policy } = BucketName::new(name);
-            let id = meta.retention_policy(database, policy).map(|policy| policy.id);
+            let id = listed_bucket(meta, name).map(|(_, policy)| policy.id);
             buckets.retain(|(_, policy)| Some(policy.id) == id);
         }
         buckets
@@ -134,11 +173,14 @@ impl<'a> Request<'a> {
         self.caller.as_ref().is_none_or(|caller| caller.user.is_authorized(privilege, database))
     }
 
-    /// Checks a privilege before any lookup, so that errors do not reveal which buckets exist.
-    pub(super) fn require(&self, privilege: Privilege, database: &str) -> Result<(), ApiError> {
-        match self.has_privilege(privilege, database) {
+    /// Checks a privilege on the database of the bucket `name`, or on the one in `name` if there is no such
+    /// bucket. The error is the same in both cases, so that it does not reveal which buckets exist.
+    pub(super) fn require(&self, privilege: Privilege, name: &str, lookup: Lookup) -> Result<(), ApiError> {
+        let (meta, given) = (self.http.cores.view().current(), BucketName::new(name).database);
+        match self.has_privilege(privilege, lookup(&meta, name).map_or(given, |(database, _)| &database.name))
+        {
             true => Ok(()),
-            false => Err(ApiError::forbidden(format!("{} on {database:?} is required", privilege.name()))),
+            false => Err(ApiError::forbidden(format!("{} on {given:?} is required", privilege.name()))),
         }
     }
 
@@ -161,31 +203,61 @@ impl<'a> Request<'a> {
             .map_err(|error| ApiError::bad_request(format!("cannot parse request body: {error}")))
     }
 
-    /// Returns a bucket's retention policy from the latest metadata, or fails with 404.
-    pub(super) async fn find(&self, bucket: BucketName<'_>) -> Result<Arc<RetentionPolicyInfo>, ApiError> {
+    /// Returns a bucket from the latest metadata. Fails with 403 without the privilege, and else with 404.
+    pub(super) async fn find(
+        &self,
+        privilege: Privilege,
+        name: &str,
+        lookup: Lookup,
+    ) -> Result<FoundBucket, ApiError> {
         self.http.cores.catch_up().await;
-        let meta = self.http.cores.view().current();
-        let policy = meta.retention_policy(bucket.database, bucket.policy).cloned();
-        policy.ok_or_else(|| ApiError::not_found(format!("bucket not found: \"{bucket}\"")))
+        self.require(privilege, name, lookup)?;
+        let found = lookup(&self.http.cores.view().current(), name).map(FoundBucket::new);
+        found.ok_or_else(|| ApiError::not_found(format!("bucket not found: \"{name}\"")))
     }
 
-    /// Authorizes and runs one statement that makes a change.
-    pub(super) async fn execute(&self, database: &str, text: &str) -> Result<(), ApiError> {
+    /// Returns the bucket that a request has just changed.
+    pub(super) async fn find_changed(&self, bucket: BucketName<'_>) -> Result<FoundBucket, ApiError> {
+        self.find(Privilege::Read, &bucket.to_string(), ClusterMeta::bucket_by_id).await
+    }
+
+    /// Parses and authorizes one statement that makes a change.
+    fn authorize(&self, database: &str, text: &str) -> Result<(ResolvedStatement, RequestContext), ApiError> {
         let (http, head) = (self.http, self.head);
         let statement =
             parse_statement(text).map_err(|error| ApiError::bad_request(format!("{text}: {error}")))?;
         let client = Some(head.client(self.caller.clone()));
         let context = RequestContext { database: database.to_owned(), client, ..Default::default() };
-        let statements = [context.resolve(statement)];
-        head.change.replace(describe_statements(&statements));
-        http.authorize_changes(head, &head.parameters, self.caller.is_some(), &statements)?;
+        let statement = context.resolve(statement);
+        let statements = std::slice::from_ref(&statement);
+        head.change.replace(describe_statements(statements));
+        http.authorize_changes(head, &head.parameters, self.caller.is_some(), statements)?;
         if http.config.http.auth_enabled {
-            privilege::authorize(&statements, context.user(), &http.cores.view().current())
+            privilege::authorize(statements, context.user(), &http.cores.view().current())
                 .map_err(ApiError::forbidden)?;
         }
         http.cores.refuse_if_draining().map_err(ApiError::overload)?;
-        head.change.replace(Change::None);
-        http.executor.execute(&statements[0], &context, &mut DiscardSink).await.map_err(to_api_error)
+        Ok((statement, context))
+    }
+
+    /// Authorizes and runs one statement that makes a change.
+    pub(super) async fn execute(&self, database: &str, text: &str) -> Result<(), ApiError> {
+        let (statement, context) = self.authorize(database, text)?;
+        self.head.change.replace(Change::None);
+        self.http.executor.execute(&statement, &context, &mut DiscardSink).await.map_err(to_api_error)
+    }
+
+    /// Changes the ID or name of a bucket. No statement does that, so it is authorized like a rename.
+    pub(super) async fn set_bucket(&self, found: &FoundBucket, bucket: Bucket) -> Result<(), ApiError> {
+        let (meta, name) = (self.http.cores.view().current(), found.real_name());
+        let missing = || ApiError::not_found(format!("bucket not found: \"{name}\""));
+        let (database, policy) = meta.policy_by_id(found.policy.id).ok_or_else(missing)?;
+        self.authorize(&database.name, &name.rename_to(&policy.name))?;
+        let command =
+            Command::SetBucket { database: database.name.clone(), policy: policy.name.clone(), bucket };
+        self.head.change.replace(describe_command(&command));
+        let outcome = self.http.cores.propose(command.bind(&meta, Vec::new())).await;
+        outcome.map(drop).map_err(|error| to_api_error(error.into()))
     }
 }
 

@@ -12,7 +12,8 @@ use tidemark_net::http1::{RequestBody, content_length};
 
 use super::rejects::{reserve_for_checks, senders};
 use super::reply::HttpResult;
-use super::write::{WriteTarget, forward_path};
+use super::write::forward_path;
+use super::write_target::WriteTarget;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
@@ -33,9 +34,7 @@ impl Http {
         let permit = self.throttle.acquire(runtime).await;
         let _permit = permit.inspect_err(|_| counters::add(&counters.writes_throttled, 1))?;
         let caller = self.authenticate(head).await?;
-        let name = head.parameters.get("db");
-        let (database, retention_policy) = name.split_once('/').unwrap_or((name, ""));
-        let target = WriteTarget { database, retention_policy, precision: precision(head)? };
+        let mut target = WriteTarget::of_bucket(head.parameters.get("db"), precision(head)?);
         let accepts_partial = boolean(head, "accept_partial")?.unwrap_or(true);
         // `no_sync` permits a response before the points are durable, which Tidemark never sends.
         boolean(head, "no_sync")?;
@@ -44,14 +43,14 @@ impl Http {
         let _active = GaugeGuard::new(&counters.write_requests_active_now);
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
-        let authorized = self.authorize_target(head, &target, caller).await?;
+        let authorized = self.authorize_target(head, &mut target, caller).await?;
         let path = forward_path(head)?;
         if path.contains(self.cores.view().current().cluster_id) {
             return self.discard_looped_write(head, &target, &path, body).await;
         }
         let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
         let body = body.with_headroom(if accepts_partial { 0 } else { check_bytes(length) });
-        let (body, mut memory) = self.read_lines(head, database, body).await?.into_parts();
+        let (body, mut memory) = self.read_lines(head, &target.database, body).await?.into_parts();
         let request = self.write_request(&target, authorized, head);
         if !accepts_partial
             && let Some(line) = self.find_unwritable_line(&request, &body, &mut memory).await?

@@ -28,7 +28,7 @@ use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
 use crate::statement::delete::check_clock;
-use crate::statement::{Context, ddl, execute, into, normalize, token};
+use crate::statement::{Context, aliases, ddl, execute, into, normalize, token};
 
 /// The approximate memory of any running statement: its futures, its plan and its small buffers.
 const STATEMENT_BYTES: u64 = 24 << 10;
@@ -210,8 +210,16 @@ impl Executor {
         source: &mut FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
+        // The server's own statements have real names, and must fail if their policy is gone.
+        let has_alias =
+            job.request.client.is_some() && aliases::has_alias(job.resolved, &self.0.cores.view().current());
+        if has_alias && !proposes_command(job.resolved.original()) {
+            // Another node may have just created a policy with that name. A change has caught up already.
+            Box::pin(self.0.cores.catch_up()).await;
+        }
         source.bind_names();
-        let (inner, statement, source) = (&*self.0, job.resolved, &*source);
+        let renamed = has_alias.then(|| Box::new(aliases::replace(job.resolved, &source.names())));
+        let (inner, statement, source) = (&*self.0, renamed.as_deref().unwrap_or(job.resolved), &*source);
         privilege::reauthorize(statement, job.request.user(), &source.names()).map_err(|it| job.deny(&it))?;
         job.reach(Stage::Started);
         match statement.statement() {
