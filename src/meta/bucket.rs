@@ -1,0 +1,104 @@
+//! The names under which clients of InfluxDB 2 know a retention policy.
+//!
+//! Invariants:
+//! - A stored ID, name or mapping belongs to one policy, and stays with it through renames.
+//! - At most one policy of a database is named [`PLAIN_POLICY`] or is [`Bucket::Plain`].
+
+use std::sync::Arc;
+
+use tidemark_engine::binary_struct;
+use tidemark_engine::data::binary::{BinaryCodec, Malformed, take_byte};
+
+/// The longest name of a bucket, and of each part of a mapping. Every node keeps all of them in memory.
+pub const BUCKET_NAME_BYTES_MAX: usize = 1024;
+/// The most mappings of one bucket.
+pub const BUCKET_MAPPINGS_MAX: usize = 256;
+
+/// The policy of a bucket that was created with a plain name. It cannot be `autogen`, because clients know
+/// those policies as `database/autogen`.
+pub const PLAIN_POLICY: &str = "_bucket";
+
+/// The identity of a retention policy in the API of InfluxDB 2.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Bucket {
+    /// The ID and the name follow from the names of the database and the policy.
+    #[default]
+    Derived,
+    /// A mapping has renamed the policy from [`PLAIN_POLICY`]. It keeps the ID and the name that it had.
+    Plain,
+    Imported(Arc<ImportedBucket>),
+}
+
+/// A bucket as InfluxDB 2 knew it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportedBucket {
+    /// Clients write it as 16 hexadecimal digits.
+    pub id: u64,
+    pub name: String,
+    /// Sorted and unique, without the name that the policy was given.
+    pub mappings: Vec<BucketMapping>,
+}
+
+/// Another database and retention policy under which clients of the 1.x API reach a bucket.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BucketMapping {
+    pub database: String,
+    /// Empty for requests that name no policy.
+    pub policy: String,
+}
+
+binary_struct!(ImportedBucket { id, name, mappings });
+binary_struct!(BucketMapping { database, policy });
+
+impl BinaryCodec for Bucket {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Derived => out.push(0),
+            Self::Plain => out.push(1),
+            Self::Imported(bucket) => {
+                out.push(2);
+                bucket.put(out);
+            }
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        match take_byte(bytes)? {
+            0 => Ok(Self::Derived),
+            1 => Ok(Self::Plain),
+            2 => Ok(Self::Imported(BinaryCodec::take(bytes)?)),
+            _ => Err(Malformed("unknown kind of bucket")),
+        }
+    }
+}
+
+impl Bucket {
+    pub fn imported(&self) -> Option<&ImportedBucket> {
+        match self {
+            Self::Imported(bucket) => Some(bucket),
+            Self::Derived | Self::Plain => None,
+        }
+    }
+}
+
+impl ImportedBucket {
+    /// Returns the ID that `text` spells, if it has the form of one.
+    pub fn parse_id(text: &str) -> Option<u64> {
+        let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let is_name = |name: &str| (1..=BUCKET_NAME_BYTES_MAX).contains(&name.len());
+        is_name(&self.name)
+            && self.mappings.len() <= BUCKET_MAPPINGS_MAX
+            && self
+                .mappings
+                .iter()
+                .all(|it| is_name(&it.database) && it.policy.len() <= BUCKET_NAME_BYTES_MAX)
+    }
+
+    pub fn has_mapping(&self, database: &str, policy: &str) -> bool {
+        self.mappings.iter().any(|it| it.database == database && it.policy == policy)
+    }
+}
