@@ -141,7 +141,7 @@ pub(crate) async fn flush_and_list_files(
         let meta = cores.view().current();
         let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
         let info = info.ok_or(ReplicaError::Rejected(local_node, Error::Closed))?;
-        let progress = cores.cluster_progress();
+        let (progress, is_expired) = (cores.cluster_progress(), cores.is_progress_expired());
         let is_reachable = |node: &NodeId| {
             *node == local_node || nodes.is_some_and(|nodes| nodes.state(*node) != NodeState::Unreachable)
         };
@@ -157,7 +157,7 @@ pub(crate) async fn flush_and_list_files(
         owners.sort_by_key(|node| (Some(*node) == suspect, progress.replica_staleness(*node, info)));
         let mut may_recover = false;
         for owner in owners {
-            if backup_timestamp > 0 && progress.replica_staleness(owner, info) > 0 {
+            if backup_timestamp > 0 && (is_expired || progress.replica_staleness(owner, info) > 0) {
                 let owner = node_name(&cores.view().current(), owner);
                 last_error = ReplicaError::Unavailable(format!(
                     "cannot back up the shard from node {owner}: its replica has not caught up yet"
