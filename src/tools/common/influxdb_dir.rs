@@ -11,7 +11,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
-use super::metadata::describe_tokens;
+use super::metadata::{describe_bucket, describe_tokens};
 use super::tsm1_files;
 use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, policies};
@@ -87,6 +87,8 @@ pub(crate) fn left_out_metadata(meta: &ClusterMeta) -> Vec<String> {
             grants.map(|it| format!("the APPEND privilege of user {} on {}", user.name, it.database)),
         );
     }
+    let buckets = meta.imported_buckets().map(|(found, _)| found);
+    objects.extend(buckets.map(|(database, it)| describe_bucket(&database.name, &it.name, &it.bucket)));
     let limited = meta.databases.iter().filter(|database| database.series_limit.max != 0);
     objects.extend(limited.map(|database| format!("the series limit of {}", database.name)));
     let ids = meta.durable_subscriptions().map(|(_, _, subscription)| subscription.id);

@@ -1,7 +1,7 @@
 //! Converts InfluxDB's metadata to a [`Schema`].
 
 use tidemark_engine::data::DatabaseId;
-use tidemark_meta::{ContinuousQueryRun, Grant, Privilege, SubscriptionMode, UserInfo, WriteLimits};
+use tidemark_meta::{Bucket, ContinuousQueryRun, Grant, Privilege, SubscriptionMode, UserInfo, WriteLimits};
 
 use crate::common::metadata::{ContinuousQuery, Database, Delivery, Policy, Schema, Subscription};
 use crate::tsm1::meta as influxdb;
@@ -54,6 +54,7 @@ fn to_policy(policy: &influxdb::Policy) -> Policy {
             future: policy.future_limit.unwrap_or(0).max(0),
             past: policy.past_limit.unwrap_or(0).max(0),
         },
+        bucket: Bucket::Derived,
     }
 }
 

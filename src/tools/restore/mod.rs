@@ -26,7 +26,7 @@ use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::data::ShardId;
 use tidemark_meta::apply::check_name;
 use tidemark_meta::directory_kind::is_backup;
-use tidemark_meta::{ClusterMeta, MetaError};
+use tidemark_meta::{Bucket, ClusterMeta, Feature, MetaError};
 
 use self::data::GroupRestore;
 use self::destination::Identities;
@@ -38,7 +38,8 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{
-    ExistingResults, Objects, Queries, Schema, plan_containers, plan_series_limits, plan_subscriptions,
+    ExistingResults, Objects, Queries, Schema, plan_buckets, plan_containers, plan_series_limits,
+    plan_subscriptions,
 };
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
@@ -114,7 +115,12 @@ impl<'a> Restore<'a> {
         plan.push(Line::Target, target.to_string());
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
-        let containers = plan_containers(&schema, &target.meta, plan);
+        let mut containers = plan_containers(&schema, &target.meta, plan);
+        if target.client().is_none() || target.meta.supports(Feature::Buckets) {
+            containers.append(plan_buckets(&schema, &target.meta, Line::LeftOut, plan));
+        } else if schema.policies().any(|(_, policy)| policy.bucket != Bucket::Derived) {
+            plan.push(Line::LeftOut, format!("the names of buckets: {}", MetaError::UpgradeIncomplete));
+        }
         let series_limits =
             plan_series_limits(&schema, &target.meta, selected.request.selects_points(), plan);
         // A stopped server is started with this release.

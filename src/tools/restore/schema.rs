@@ -45,5 +45,6 @@ fn convert_policy(info: &RetentionPolicyInfo) -> Policy {
         replica_n: Some(info.replica_n),
         subscriptions: Subscription::all_of(info).collect(),
         write_limits: info.write_limits,
+        bucket: info.bucket.clone(),
     }
 }

@@ -2,8 +2,8 @@
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
-    ClusterMeta, Command, Grant, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec, TokenInfo,
-    UserInfo, WriteLimitsChange,
+    ClusterMeta, Command, Grant, NO_PASSWORD, RetentionPolicyChange, RetentionPolicyInfo,
+    RetentionPolicySpec, TokenInfo, UserInfo, WriteLimitsChange,
 };
 
 use super::object::{Object, Objects, describe_tokens};
@@ -109,7 +109,14 @@ impl Planner<'_> {
             _ => {}
         }
         if let Some(hash) = hash.cloned() {
-            let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
+            let (name, admin) = (user.name.clone(), user.admin);
+            let command = if hash == NO_PASSWORD {
+                // Without its token, such a user would look as if that had been revoked.
+                let tokens = user.tokens.iter().take(TOKENS_PER_COMMAND).map(|it| TokenInfo::clone(it));
+                Command::CreateTokenUser { name, admin, tokens: tokens.collect() }
+            } else {
+                Command::CreateUser { name, hash, admin }
+            };
             self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
             self.add_tokens(user, existing);
         }
@@ -135,7 +142,7 @@ impl Planner<'_> {
         }
         let count = user.tokens.len();
         self.plan.extend(Line::Create, (count > 0).then(|| describe_tokens(name, count)));
-        for tokens in user.tokens.chunks(TOKENS_PER_COMMAND) {
+        for tokens in user.tokens.chunks(TOKENS_PER_COMMAND).skip(usize::from(user.hash == NO_PASSWORD)) {
             let tokens = Vec::from_iter(tokens.iter().map(|token| TokenInfo::clone(token)));
             let object =
                 Object::Tokens { user: name.clone(), hashes: tokens.iter().map(|it| it.hash).collect() };
@@ -168,9 +175,11 @@ impl Planner<'_> {
 }
 
 /// Returns whether `existing` looks as a restore of `wanted` leaves it if it stops before one of the commands
-/// for tokens. Password hashes are salted, so equal ones belong to the same user.
+/// for tokens. Password hashes are salted, so equal ones belong to the same user. A user without a password
+/// is created together with its first tokens.
 fn is_partly_restored(existing: &UserInfo, wanted: &UserInfo) -> bool {
     existing.hash == wanted.hash
+        && (existing.hash != NO_PASSWORD || !existing.tokens.is_empty())
         && existing.tokens.len().is_multiple_of(TOKENS_PER_COMMAND)
         && wanted.tokens.starts_with(&existing.tokens)
 }
@@ -193,7 +202,7 @@ fn differences(existing: &RetentionPolicyInfo, wanted: &Policy) -> Vec<String> {
 
 /// Checks that the server can verify passwords against a hash, at an acceptable cost.
 fn check_hash(hash: &str) -> Result<()> {
-    if hash.starts_with("$argon2id$") {
+    if hash.starts_with("$argon2id$") || hash == NO_PASSWORD {
         return Ok(());
     }
     let cost = hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
@@ -226,6 +235,7 @@ mod tests {
                 UserInfo { privileges: vec![Grant::append("d")], ..user.clone() },
                 Some("the privilege of user u on d"),
             ),
+            (UserInfo { hash: NO_PASSWORD.into(), ..user.clone() }, Some("user u")),
             (user, None),
         ] {
             let databases = vec![Database { name: "d".into(), ..Database::default() }];

@@ -10,6 +10,7 @@
 //! scope.rs          selects and renames a database or retention policy
 //! expiry.rs         explains how to restore points that would expire at once
 //! containers.rs     databases, retention policies and users, which are created before the points
+//! buckets.rs        the names of policies in the API of InfluxDB 2, which follow them
 //! series_limits.rs  series limits, which are set after the points
 //! queries.rs        continuous queries, which are created after the points
 //! missed_windows.rs waits until the server has computed the windows that those queries have missed
@@ -18,6 +19,7 @@
 //! outcome.rs        reports the result, and what is left for the operator to decide
 //! ```
 
+mod buckets;
 mod containers;
 pub(crate) mod expiry;
 mod missed_windows;
@@ -31,11 +33,12 @@ mod subscriptions;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, UserInfo, WriteLimits};
+use tidemark_meta::{Bucket, ClusterMeta, ContinuousQueryRun, UserInfo, WriteLimits};
 use tidemark_query::compile::compile;
 
+pub(crate) use self::buckets::plan_buckets;
 pub(crate) use self::containers::plan_containers;
-pub(crate) use self::object::{Objects, describe_tokens};
+pub(crate) use self::object::{Objects, describe_bucket, describe_tokens};
 pub(crate) use self::outcome::Outcome;
 pub(crate) use self::queries::Queries;
 pub(crate) use self::series_limits::plan_series_limits;
@@ -80,6 +83,7 @@ pub(crate) struct Policy {
     pub replica_n: Option<u32>,
     pub subscriptions: Vec<Subscription>,
     pub write_limits: WriteLimits,
+    pub bucket: Bucket,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]

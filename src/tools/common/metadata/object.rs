@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tidemark_meta::{ClusterMeta, Command, Feature, TokenHash};
+use tidemark_meta::{Bucket, ClusterMeta, Command, Feature, TokenHash};
 
 use super::outcome::{KeptDefault, Outcome};
 use crate::Result;
@@ -14,6 +14,7 @@ pub(super) enum Object {
     Database(String),
     Policy { database: String, name: String },
     DefaultPolicy { database: String, name: String },
+    Bucket { database: String, policy: String, bucket: Bucket },
     User(String),
     Grant { user: String, database: String },
     Tokens { user: String, hashes: Vec<TokenHash> },
@@ -28,6 +29,11 @@ impl Object {
             Self::Database(name) => meta.database(name).is_some(),
             Self::Policy { database, name } => meta.retention_policy(database, name).is_some(),
             Self::DefaultPolicy { database, .. } => meta.retention_policy(database, "").is_some(),
+            Self::Bucket { database, policy, bucket } => {
+                let id = |bucket: &Bucket| bucket.imported().map(|it| it.id);
+                let found = meta.retention_policy(database, policy).map(|it| &it.bucket);
+                found.is_some_and(|it| *it != Bucket::Derived && id(it) == id(bucket))
+            }
             Self::User(name) => meta.user(name).is_some(),
             // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.
             Self::Grant { user, database } => meta.user(user).is_some_and(|it| it.grant(database).is_some()),
@@ -53,6 +59,9 @@ impl fmt::Display for Object {
             Self::Database(name) => write!(f, "database {name}"),
             Self::Policy { database, name } => write!(f, "retention policy {database}.{name}"),
             Self::DefaultPolicy { database, .. } => write!(f, "the default retention policy of {database}"),
+            Self::Bucket { database, policy, bucket } => {
+                f.write_str(&describe_bucket(database, policy, bucket))
+            }
             Self::User(name) => write!(f, "user {name}"),
             Self::Grant { user, database } => write!(f, "the privilege of user {user} on {database}"),
             Self::Tokens { user, hashes } => f.write_str(&describe_tokens(user, hashes.len())),
@@ -65,6 +74,11 @@ impl fmt::Display for Object {
     }
 }
 
+pub(crate) fn describe_bucket(database: &str, policy: &str, bucket: &Bucket) -> String {
+    let name = bucket.imported().map_or(database, |it| &it.name);
+    format!("the bucket name {name} for {database}.{policy}")
+}
+
 pub(crate) fn describe_tokens(user: &str, count: usize) -> String {
     format!("{count} {} of user {user}", if count == 1 { "token" } else { "tokens" })
 }
@@ -75,10 +89,17 @@ pub(crate) fn describe_tokens(user: &str, count: usize) -> String {
 pub(crate) struct Objects(pub(super) Vec<(Object, Option<Command>)>);
 
 impl Objects {
+    pub(crate) fn append(&mut self, later: Self) {
+        self.0.extend(later.0);
+    }
+
     /// Returns the first object that a cluster cannot create until its nodes have been upgraded.
     pub(crate) fn first_unsupported(&self, target: &ClusterMeta) -> Option<String> {
         let is_unsupported = |command: &Command| match command {
-            Command::CreateTokens { .. } => !target.supports(Feature::Tokens),
+            Command::CreateTokens { .. } | Command::CreateTokenUser { .. } => {
+                !target.supports(Feature::Tokens)
+            }
+            Command::SetBucket { .. } => !target.supports(Feature::Buckets),
             Command::SetAppend { .. } => !target.supports(Feature::AppendGrants),
             Command::SetSeriesLimit { .. } => !target.supports(Feature::SeriesLimits),
             _ => false,

@@ -1,8 +1,9 @@
 //! Reduces a [`Schema`] to one database or retention policy, and gives it another name.
 
 use tidemark_influxql::ast::Statement;
+use tidemark_meta::Bucket;
 
-use super::{ContinuousQuery, Database, Schema, location, measurements};
+use super::{ContinuousQuery, Database, Schema, describe_bucket, location, measurements};
 use crate::Result;
 
 impl Schema {
@@ -55,9 +56,14 @@ impl Schema {
     }
 }
 
-/// Removes the subscriptions of `copy`, and makes its continuous queries use it instead of `original`.
+/// Removes the subscriptions and bucket names of `copy`, and makes its continuous queries use it instead of
+/// `original`.
 fn detach_copy(original: &Database, copy: &mut Database, left_out: &mut Vec<String>) {
     for (policy, copied) in original.policies.iter().zip(&mut copy.policies) {
+        if std::mem::take(&mut copied.bucket) != Bucket::Derived {
+            let bucket = describe_bucket(&original.name, &policy.name, &policy.bucket);
+            left_out.push(format!("{bucket}, because a renamed copy does not take over its clients"));
+        }
         left_out.extend(copied.subscriptions.drain(..).map(|subscription| {
             format!(
                 "subscription {} of {}.{}, because a renamed copy does not forward writes",

@@ -1,0 +1,97 @@
+//! Plans the IDs, names and mappings under which clients of InfluxDB 2 know retention policies.
+//!
+//! Invariant: an address that works on the target keeps leading to the same policy.
+
+use tidemark_influxql::quote_ident;
+use tidemark_meta::{Bucket, ClusterMeta, Command, FoundPolicy, PLAIN_POLICY};
+
+use super::object::{Object, Objects};
+use super::{Policy, Schema};
+use crate::common::plan::{Line, Plan};
+
+/// A bucket that the target cannot take gets a line of the kind `refusal`.
+///
+/// Create these after the grants. A policy with a bucket's ID counts as that bucket, so a rerun could
+/// otherwise grant access to the points that the target had in it.
+pub(crate) fn plan_buckets(schema: &Schema, target: &ClusterMeta, refusal: Line, plan: &mut Plan) -> Objects {
+    let mut objects = Objects::default();
+    for (database, policy) in schema.policies().filter(|(_, policy)| policy.bucket != Bucket::Derived) {
+        let (database, name, bucket) = (database.to_owned(), policy.name.clone(), policy.bucket.clone());
+        let object =
+            Object::Bucket { database: database.clone(), policy: name.clone(), bucket: bucket.clone() };
+        if object.exists(target) {
+            let differs = target.retention_policy(&database, &name).is_some_and(|it| it.bucket != bucket);
+            let line = || format!("{object} already exists with another name or other mappings");
+            plan.extend(Line::Keep, differs.then(line));
+            objects.0.push((object, None));
+        } else if let Some(obstacle) = obstacle(schema, &database, policy, target) {
+            plan.push(refusal, format!("{object}, because {obstacle}"));
+        } else {
+            plan.push(Line::Create, object.to_string());
+            objects.0.push((object, Some(Command::SetBucket { database, policy: name, bucket })));
+        }
+    }
+    objects
+}
+
+/// Returns the reason why the target cannot give `policy` its bucket, and what would remove it.
+fn obstacle(schema: &Schema, database: &str, policy: &Policy, target: &ClusterMeta) -> Option<String> {
+    if target.retention_policy(database, &policy.name).is_some_and(|it| it.bucket != Bucket::Derived) {
+        return Some("that policy is another bucket on the target; rename or drop it".to_owned());
+    }
+    let taken = |address: &str, found: Option<FoundPolicy<'_>>| {
+        let (database, policy) = found.filter(|it| !schema.has_policy(&it.0.name, &it.1.name))?;
+        Some(format!(
+            "{address} leads to {}.{} on the target; rename or drop that",
+            database.name, policy.name
+        ))
+    };
+    let Some(bucket) = policy.bucket.imported() else {
+        let id = format!("{database}/{PLAIN_POLICY}");
+        return taken(&id, target.bucket_by_id(&id));
+    };
+    if let Some((old, old_policy)) = target.bucket_by_id(&format!("{:016x}", bucket.id)) {
+        let [old, old_policy, new, new_policy] =
+            [&old.name, &old_policy.name, database, &policy.name].map(quote_ident);
+        let renames = [
+            (old_policy != new_policy)
+                .then(|| format!("ALTER RETENTION POLICY {old_policy} ON {old} RENAME TO {new_policy}")),
+            (old != new).then(|| format!("ALTER DATABASE {old} RENAME TO {new}")),
+        ];
+        let renames = Vec::from_iter(renames.into_iter().flatten()).join("; ");
+        return Some(format!(
+            "the target has that bucket as {old}.{old_policy}; to rename it, run: {renames}"
+        ));
+    }
+    let mappings = bucket.mappings.iter().map(|it| (it.database.as_str(), it.policy.as_str()));
+    taken(&format!("the bucket name {}", bucket.name), target.find_bucket(&bucket.name)).or_else(|| {
+        mappings.chain([(database, policy.name.as_str())]).find_map(|(database, policy)| {
+            taken(&format!("db={database}&rp={policy}"), target.write_destination(database, policy))
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::Feature;
+
+    use super::*;
+    use crate::common::metadata::Database;
+
+    #[test]
+    fn only_stored_buckets_need_an_upgraded_target() {
+        let unsupported = |bucket, feature_level| {
+            let policies = vec![Policy { name: "r".into(), bucket, ..Policy::default() }];
+            let databases = vec![Database { name: "d".into(), policies, ..Database::default() }];
+            let schema = Schema { databases, ..Schema::default() };
+            let target = ClusterMeta { feature_level, ..ClusterMeta::default() };
+            plan_buckets(&schema, &target, Line::Conflict, &mut Plan::default()).first_unsupported(&target)
+        };
+        let level = Feature::Buckets.level();
+        assert_eq!(unsupported(Bucket::Plain, level - 1).as_deref(), Some("the bucket name d for d.r"));
+        assert_eq!(
+            [unsupported(Bucket::Plain, level), unsupported(Bucket::Derived, level - 1)],
+            [None, None]
+        );
+    }
+}
