@@ -117,11 +117,12 @@ pub enum Command {
     /// Nothing in the directory is modified. Without `DIRECTORY`, the data directory is taken from the
     /// configuration. The exit code is 1 if corruption is found.
     Inspect(InspectArgs),
-    /// Import the data of an InfluxDB 1.x server.
+    /// Import the data of an InfluxDB 1.x or 2.x server.
     ///
-    /// Imports databases, retention policies, users, continuous queries, subscriptions and all points. The
-    /// source is not modified. Run the same command again to resume an interrupted import. The exit code is 0
-    /// only if nothing is missing.
+    /// Imports databases, retention policies, users, continuous queries, subscriptions and all points. Of
+    /// 2.x, it imports buckets, their mappings, 1.x users, tokens and all points. The source is not modified.
+    /// Run the same command again to resume an interrupted import. The exit code is 0 only if nothing is
+    /// missing.
     #[command(alias = "move-in")]
     ImportInfluxdb(ImportArgs),
     /// Convert a stopped server or a backup to an InfluxDB 1.x directory.
@@ -226,14 +227,23 @@ pub struct InspectedDirectory {
 
 #[derive(Debug, PartialEq, Args)]
 pub struct ImportArgs {
-    /// The directory of a stopped InfluxDB server (with `meta`, `data` and `wal`), its configuration file, or
-    /// a directory of InfluxDB backups. With `-verify`, also the URL of a running InfluxDB.
+    /// The directory of a stopped InfluxDB server (with `meta`, `data` and `wal`, or with `influxd.bolt` and
+    /// `engine`), its configuration file, or a directory of InfluxDB backups. With `-verify`, also the URL of
+    /// a running InfluxDB 1.x.
     #[arg(value_parser = path)]
     pub source: PathBuf,
     /// Which files to read if the source has those of both InfluxDB 1.x and 2.x, as it does after an upgrade.
-    /// Only `1` is supported. The 1.x files lack everything that was written after the upgrade.
+    /// Either `1` or `2`. The 1.x files lack everything that was written after the upgrade.
     #[arg(long, value_name = "VERSION")]
     pub influxdb_version: Option<InfluxdbVersion>,
+    /// With InfluxDB 2: import only the organization with this name or ID. This is required if two
+    /// organizations use the same name for a bucket or database.
+    #[arg(long, value_name = "NAME")]
+    pub org: Option<String>,
+    /// With InfluxDB 2: what to do if a token or user has access to only some buckets of a database. `widen`
+    /// grants the whole database, and `skip` leaves the grant out. Without this flag, that is a conflict.
+    #[arg(long, value_name = "CHOICE")]
+    pub partial_grants: Option<PartialGrants>,
     /// Configuration file of the Tidemark server to import into, which must be stopped. The default is the
     /// same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
@@ -258,8 +268,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
     /// Leave out absent and unlisted shards or archives, and keep Tidemark's values where the source has
-    /// changed since an earlier import. Corrupt files are still errors. With `-finish`, accept an incomplete
-    /// import, but never a difference that `-verify` finds.
+    /// changed since an earlier import. Corrupt files are still errors. Also leave out the tokens that cannot
+    /// be imported. With `-finish`, accept an incomplete import, but never a difference that `-verify` finds.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.
@@ -282,13 +292,20 @@ pub struct ImportArgs {
     pub dry_run: bool,
 }
 
-/// A major version of InfluxDB. The import refuses 2.x with advice.
+/// A major version of InfluxDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum InfluxdbVersion {
     #[value(name = "1")]
     V1,
-    #[value(name = "2", hide = true)]
+    #[value(name = "2")]
     V2,
+}
+
+/// What becomes of a permission that covers only a part of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum PartialGrants {
+    Widen,
+    Skip,
 }
 
 #[derive(Debug, PartialEq, Args)]

@@ -37,7 +37,7 @@ pub use backup::create::backup;
 pub use backup::list::list_snapshots;
 pub use backup::prune::prune;
 pub use export::export_influxdb;
-pub use import::import_influxdb;
+pub use import::{import_influxdb, read_influxdb2_metadata};
 pub use inspect::inspect;
 pub use repository::verify::verify_backup;
 pub use restore::restore;

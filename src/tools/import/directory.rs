@@ -1,5 +1,5 @@
-//! Lists the shards of a stopped InfluxDB 1.x, given its root directory or its configuration file. As in
-//! influxd, files with other names are ignored.
+//! Lists the shards of a stopped InfluxDB 1.x, given its root directory or its configuration file, and those
+//! in the engine directory of 2.x. As in influxd, files with other names are ignored.
 
 use std::collections::HashSet;
 use std::fs;
@@ -28,8 +28,28 @@ pub(super) fn list(dirs: &Dirs) -> Result<Inventory> {
     let metadata_path = dirs.meta.join("meta.db");
     let metadata = InfluxMeta::read(&read_metadata_file(&metadata_path)?)
         .map_err(|error| failed_to("decode", &metadata_path)(error.0))?;
+    list_shards(dirs, metadata, metadata_path, &[])
+}
+
+/// Lists the `engine` directory of InfluxDB 2, except for the buckets with the `ignored` IDs.
+pub(super) fn list_engine(
+    engine: &Path,
+    metadata: InfluxMeta,
+    bolt: &Path,
+    ignored: &[String],
+) -> Result<Inventory> {
+    let dirs = Dirs { meta: bolt.to_owned(), data: engine.join("data"), wal: engine.join("wal") };
+    list_shards(&dirs, metadata, bolt.to_owned(), ignored)
+}
+
+fn list_shards(
+    dirs: &Dirs,
+    metadata: InfluxMeta,
+    metadata_path: PathBuf,
+    ignored: &[String],
+) -> Result<Inventory> {
     let mut notes = Vec::new();
-    let shards = dirs.shards(&metadata, &mut notes)?;
+    let shards = dirs.shards(&metadata, ignored, &mut notes)?;
     let files = shards.values().flat_map(|shard| shard.files.tsm.iter().chain(&shard.files.wal));
     let written_at = files.filter_map(|path| modified_at(path)).max();
     let data = dirs.data.clone();
@@ -79,8 +99,8 @@ impl Dirs {
             // This reports a wrong path as such.
             entries(path)?;
             return Err(format!(
-                "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
-                 its configuration file, or a backup directory",
+                "{} contains neither meta/meta.db nor a backup, and no influxd.bolt; specify an InfluxDB \
+                 directory, its configuration file, or a backup directory",
                 path.display()
             )
             .into());
@@ -116,9 +136,14 @@ impl Dirs {
         Ok(Self { meta: find("meta", "dir")?, data: find("data", "dir")?, wal: find("data", "wal-dir")? })
     }
 
-    fn shards(&self, metadata: &InfluxMeta, notes: &mut Vec<String>) -> Result<FoundShards> {
+    fn shards(
+        &self,
+        metadata: &InfluxMeta,
+        ignored: &[String],
+        notes: &mut Vec<String>,
+    ) -> Result<FoundShards> {
         let mut shards = FoundShards::new();
-        for (key, shard) in shard_dirs(&self.data, metadata)? {
+        for (key, shard) in shard_dirs(&self.data, metadata, ignored)? {
             let dir = self.data.join(&shard);
             let mut files = data_files(&dir, notes)?;
             let wal_dir = self.wal.join(&shard);
@@ -127,7 +152,7 @@ impl Dirs {
             }
             shards.insert(key, FoundShard { origin: dir.display().to_string(), files });
         }
-        for (key, shard) in shard_dirs(&self.wal, metadata)? {
+        for (key, shard) in shard_dirs(&self.wal, metadata, ignored)? {
             let dir = self.wal.join(&shard);
             let found = shards.entry(key).or_insert_with(|| {
                 let data_dir = self.data.join(&shard);
@@ -147,8 +172,13 @@ impl Dirs {
     }
 }
 
-/// Returns the key of each shard under `root`, and its directory relative to `root`.
-fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), PathBuf)>> {
+/// Returns the key of each shard under `root`, and its directory relative to `root`. Skips the `ignored`
+/// databases.
+fn shard_dirs(
+    root: &Path,
+    metadata: &InfluxMeta,
+    ignored: &[String],
+) -> Result<Vec<((String, u64), PathBuf)>> {
     let subdirectories = |dir: &Path| -> Result<Vec<_>> {
         Ok(entries(dir)?.into_iter().filter(|(_, path)| path.is_dir()).collect())
     };
@@ -156,7 +186,7 @@ fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), 
     if !root.try_exists().map_err(failed_to("list", root))? {
         return Ok(shards);
     }
-    for (database, dir) in subdirectories(root)? {
+    for (database, dir) in subdirectories(root)?.into_iter().filter(|(name, _)| !ignored.contains(name)) {
         if database == "lost+found" && !metadata.databases.iter().any(|listed| listed.name == database) {
             continue;
         }

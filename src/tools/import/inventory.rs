@@ -11,7 +11,7 @@
 //! the first write. A shard that was never written therefore looks like a lost one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::metadata::to_schema;
 use super::source::{LeftOut, ShardFiles, Source, SourceGroup, UnlistedShard};
@@ -93,6 +93,12 @@ fn groups(metadata: &InfluxMeta) -> impl Iterator<Item = (&str, &str, &Group)> {
 }
 
 impl Inventory {
+    /// Describes the source, which the operator has named as `path`.
+    pub(super) fn describe(&self, path: &Path) -> String {
+        let kind = if self.is_backup { "backups" } else { "files" };
+        format!("the {kind} of InfluxDB {} in {}", self.metadata.cluster_id, path.display())
+    }
+
     pub(super) fn into_source(mut self) -> Source {
         self.repair_time_ranges();
         let mut left_out = Vec::new();
@@ -125,6 +131,7 @@ impl Inventory {
         let schema = to_schema(&self.metadata, self.written_at.map(|it| it.saturating_sub(QUERY_DELAY_NS)));
         Source {
             schema,
+            access: None,
             groups,
             unlisted,
             skipped_shards,

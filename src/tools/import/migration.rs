@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, SubscriptionChoice};
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, MetaError};
 
 use super::importer::Importer;
 use super::progress::Totals;
@@ -21,7 +21,8 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{
-    ExistingResults, Objects, Outcome, QUERY_DELAY_NS, Queries, plan_containers, plan_subscriptions,
+    ExistingResults, Objects, Outcome, QUERY_DELAY_NS, Queries, plan_buckets, plan_containers,
+    plan_subscriptions,
 };
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
@@ -90,8 +91,15 @@ impl Migration {
             }
             _ => {}
         }
+        if let Some(access) = &source.access {
+            access.plan(&mut source.schema, meta, plan);
+        }
         let schema = retention::plan_pause(&source, is_running && !is_last, &mut state.progress, meta, plan);
-        let containers = plan_containers(&schema, meta, plan);
+        let mut containers = plan_containers(&schema, meta, plan);
+        containers.append(plan_buckets(&schema, meta, Line::Conflict, plan));
+        // A stopped server is started with this release.
+        let unsupported = containers.first_unsupported(meta).filter(|_| is_running);
+        plan.extend(Line::Conflict, unsupported.map(|it| format!("{it}: {}", MetaError::UpgradeIncomplete)));
         if step != Step::Metadata {
             let expired = retention::expired_groups(&source, &Expiry { schema: &schema, target: meta, now });
             let note = |((database, policy), count)| {

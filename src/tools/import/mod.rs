@@ -1,4 +1,4 @@
-//! `tidemarkd import-influxdb`: imports an InfluxDB 1.x server or backup. Each step prints a plan, and then
+//! `tidemarkd import-influxdb`: imports an InfluxDB server or backup. Each step prints a plan, and then
 //! carries it out.
 //!
 //! ```text
@@ -7,7 +7,7 @@
 //! compare.rs        the steps that compare, with verify/
 //! state.rs          records their progress, and released.rs converts that of earlier releases
 //!
-//! version.rs        refuses a source that InfluxDB 2.x may have superseded
+//! version.rs        chooses between the files of InfluxDB 1.x and 2.x, and v2/ reads the latter
 //! directory.rs      lists the shards in InfluxDB's directories, and backups.rs those in its backups
 //! inventory.rs      compares them with the metadata, and yields the source (source.rs)
 //! importer.rs       runs a task for each shard group, newest first
@@ -43,12 +43,13 @@ mod source;
 mod state;
 mod step;
 mod target_check;
+mod v2;
 mod verify;
 mod version;
 
 use std::path::PathBuf;
 
-use tidemark_cli::server::{ImportArgs, config_file};
+use tidemark_cli::server::{ImportArgs, InfluxdbVersion, config_file};
 use tidemark_meta::ClusterMeta;
 
 pub(crate) use self::backups::is_influxdb_backup;
@@ -59,8 +60,10 @@ pub(crate) use self::restore::restore_influxdb_backup;
 use self::source::Source;
 use self::state::State;
 use self::step::{Pass, Step};
+use self::v2::files::Files;
+pub use self::v2::read_influxdb2_metadata;
 use crate::common::login::is_unreachable;
-use crate::common::metadata::plan_containers;
+use crate::common::metadata::{plan_buckets, plan_containers};
 use crate::common::offline_server::is_locked;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
@@ -77,17 +80,16 @@ const ONLINE_WORK_DIR: &str = "tidemark-move-in";
 
 /// Runs one step, and returns whether it is complete.
 pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
-    version::check_flag(args)?;
     let (step, mut plan) = (Step::new(args)?, Plan::default());
-    let source = match step {
-        Step::VerifyRunning => None,
+    let mut source = match step {
+        Step::VerifyRunning => version::refuse_version_2_flags(args).map(|()| None)?,
         _ => Some(open_source(args, step, &mut plan)?),
     };
     let target = match args.host.is_empty() {
         true => Target::stopped(args.config.as_ref()),
         false => Target::running(&args.host, &args.login),
     };
-    let target = match (target, &source) {
+    let target = match (target, &mut source) {
         (Err(error), Some(source)) if plans_without_target(args, step) => {
             return describe_source(source, step, &error, plan);
         }
@@ -127,18 +129,22 @@ fn plans_without_target(args: &ImportArgs, step: Step) -> bool {
 }
 
 /// The dry run without a target.
-fn describe_source(source: &Source, step: Step, error: &Error, mut plan: Plan) -> Result<bool> {
+fn describe_source(source: &mut Source, step: Step, error: &Error, mut plan: Plan) -> Result<bool> {
     plan.push(Line::Target, format!("not checked, so this plan is for an empty server: {error}"));
     let meta = ClusterMeta::default();
+    if let Some(access) = &source.access {
+        access.plan(&mut source.schema, &meta, &mut plan);
+    }
     plan_containers(&source.schema, &meta, &mut plan);
+    plan_buckets(&source.schema, &meta, Line::Conflict, &mut plan);
     if step != Step::Metadata {
         progress::plan_points(source, Pass::Resume, &meta, None, &State::default(), &mut plan)?;
     }
     plan.carry_out(true, Ok)
 }
 
-/// Lists the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.
-fn list_source(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
+/// Lists the root directory or the configuration file of a stopped InfluxDB 1.x, or its backups.
+fn list_version_1(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
     let path = &args.source;
     let dirs = match !path.join("meta/meta.db").is_file() && backups::has_version_1(path) {
         true => None,
@@ -149,23 +155,48 @@ fn list_source(args: &ImportArgs, plan: &mut Plan) -> Result<Inventory> {
         version::refuse_alone(path, &storage)?;
     }
     version::choose(args, &storage, plan)?;
+    version::refuse_version_2_flags(args)?;
     dirs.as_ref().map_or_else(|| backups::list(path, None, None), directory::list)
 }
 
+/// Returns the source's 2.x files, if it has no others or the flag asks for them.
+fn find_version_2(args: &ImportArgs, plan: &mut Plan) -> Result<Option<Files>> {
+    let path = &args.source;
+    let has_version_1 = path.join("meta/meta.db").is_file() || backups::has_version_1(path);
+    let files = match (args.influxdb_version, has_version_1) {
+        (Some(InfluxdbVersion::V1), _) | (None, true) => None,
+        (Some(InfluxdbVersion::V2), _) | (None, false) => Files::find(path)?,
+    };
+    let left_out = || format!("the files of InfluxDB 1.x in {}", path.display());
+    plan.extend(Line::LeftOut, (files.is_some() && has_version_1).then(left_out));
+    Ok(files)
+}
+
 fn open_source(args: &ImportArgs, step: Step, plan: &mut Plan) -> Result<Source> {
-    let (path, inventory) = (&args.source, list_source(args, plan)?);
-    let kind = if inventory.is_backup { "backups" } else { "files" };
-    plan.push(
-        Line::Source,
-        format!("the {kind} of InfluxDB {} in {}", inventory.metadata.cluster_id, path.display()),
-    );
-    let mut source = inventory.into_source();
+    let version_2 = find_version_2(args, plan)?;
+    let mut source = match &version_2 {
+        Some(files) => v2::open(files, args, plan)?,
+        None => {
+            let inventory = list_version_1(args, plan)?;
+            plan.push(Line::Source, inventory.describe(&args.source));
+            inventory.into_source()
+        }
+    };
     if !source.is_backup && step != Step::Metadata {
-        let running = directory::running_influxd(&source).map(|id| {
-            format!(
-                "influxd (process {id}) is running on the source; stop it, or use `influxd backup -portable`"
-            )
-        });
+        let running = match &version_2 {
+            Some(files) => files.locked_file().map(|path| {
+                format!(
+                    "influxd is running, and has locked {}; stop it, or use `influx backup`",
+                    path.display()
+                )
+            }),
+            None => directory::running_influxd(&source).map(|id| {
+                format!(
+                    "influxd (process {id}) is running on the source; stop it, or use `influxd backup \
+                     -portable`"
+                )
+            }),
+        };
         source.is_backup = running.is_some();
         // A plain `-finish` copies no points, and does not take these files for the final ones.
         let is_harmless = args.dry_run || step == Step::Finish { verify: false };

@@ -1,4 +1,4 @@
-//! An import source: the metadata of an InfluxDB 1.x directory or backup, and the files of its shard groups.
+//! An import source: the metadata of an InfluxDB directory or backup, and the files of its shard groups.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,6 +10,7 @@ use tidemark_meta::width;
 use tidemark_model::{TimeRange, series_key};
 
 use super::inventory::{EMPTY_TAR_BYTES, location};
+use super::v2::access::Access;
 use crate::common::metadata::Schema;
 use crate::common::shard_groups::RequiredRange;
 use crate::{Result, failed_to};
@@ -21,6 +22,8 @@ const METADATA_BYTES_MAX: u64 = 64 << 20;
 /// The metadata and shard files of an import source.
 pub(crate) struct Source {
     pub schema: Schema,
+    /// For InfluxDB 2, whose grants depend on the target: adds them to the users in `schema`.
+    pub access: Option<Access>,
     /// All shard groups that are not deleted, newest first, because those are queried most.
     pub groups: Vec<SourceGroup>,
     /// The shards that have files but are not in the metadata.

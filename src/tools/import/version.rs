@@ -9,26 +9,16 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::server::{ImportArgs, InfluxdbVersion};
 
-use super::source::{entries, read_metadata_file};
+use super::source::entries;
+use super::v2::files::{BOLT_FILE, Files, PATH_KEYS, configured_path};
 use crate::Result;
 use crate::common::plan::{Line, Plan};
 
-/// The default name of the Bolt database in which 2.x keeps its metadata.
-const BOLT_FILE: &str = "influxd.bolt";
-
-/// The keys of a 2.x configuration file that locate its data.
-const PATH_KEYS: [&str; 2] = ["bolt-path", "engine-path"];
-
-const ADVICE: &str = "export each bucket with `influxd inspect export-lp`, and load it with `tidemark \
-                      -import -database NAME -path FILE`";
-
-/// Fails if the flag asks for 2.x files.
-pub(super) fn check_flag(args: &ImportArgs) -> Result<()> {
-    match args.influxdb_version {
-        Some(InfluxdbVersion::V2) => {
-            Err(format!("the files of InfluxDB 2.x are not supported; {ADVICE}").into())
-        }
-        Some(InfluxdbVersion::V1) | None => Ok(()),
+/// Fails if a flag for InfluxDB 2 is given, which would have no effect on a 1.x source.
+pub(super) fn refuse_version_2_flags(args: &ImportArgs) -> Result<()> {
+    match args.org.is_some() || args.partial_grants.is_some() {
+        true => Err("-org and -partial-grants apply only to the files of InfluxDB 2.x".into()),
+        false => Ok(()),
     }
 }
 
@@ -40,10 +30,15 @@ pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> R
         (Some(found), None) => {
             return Err(format!(
                 "nothing was changed, because {} is from InfluxDB 2.x, so the 1.x files may lack everything \
-                 since an upgrade; to use them anyway, add -influxdb-version 1; for the 2.x data, {ADVICE}",
-                found.display()
+                 since an upgrade; to use them anyway, add -influxdb-version 1; {}",
+                found.display(),
+                advice(&found)
             )
             .into());
+        }
+        (Some(found), Some(InfluxdbVersion::V2)) => return Err(redirect(&found).into()),
+        (None, Some(InfluxdbVersion::V2)) => {
+            return Err(format!("{} has no files of InfluxDB 2.x", args.source.display()).into());
         }
         (Some(found), Some(_)) => {
             plan.push(Line::LeftOut, format!("the files of InfluxDB 2.x, such as {}", found.display()));
@@ -65,25 +60,21 @@ pub(super) fn choose(args: &ImportArgs, storage: &[&Path], plan: &mut Plan) -> R
 /// Fails if `source`, which has no 1.x files, is a part of InfluxDB 2.x or has its files.
 pub(super) fn refuse_alone(source: &Path, storage: &[&Path]) -> Result<()> {
     let (roots, name) = (roots(source, storage), source.file_name().unwrap_or_default().to_string_lossy());
-    let is_config = || read_text(source).is_some_and(|text| PATH_KEYS.iter().any(|key| text.contains(key)));
+    let is_config = || PATH_KEYS.iter().any(|key| configured_path(source, key).is_some());
     let is_own_file = source.is_file() && (backup_time(&name).is_some() || is_config());
     let mut ancestors = roots.iter().flat_map(|root| root.ancestors());
     let found = (is_own_file.then(|| source.to_owned()))
         .or_else(|| find_beside(source, &roots))
         .or_else(|| ancestors.find_map(|dir| bolt_file(dir).or_else(|| engine(dir))));
     found.map_or(Ok(()), |found| {
-        Err(format!(
-            "{} is not an InfluxDB 1.x server or backup, and {}",
-            source.display(),
-            unsupported(&found)
-        )
-        .into())
+        Err(format!("{} is not an InfluxDB 1.x server or backup, and {}", source.display(), redirect(&found))
+            .into())
     })
 }
 
 /// Fails if `dir` has a 2.x backup.
 pub(super) fn refuse_in(dir: &Path) -> Result<()> {
-    any_bolt_file(dir).map_or(Ok(()), |found| Err(unsupported(&found).into()))
+    any_bolt_file(dir).map_or(Ok(()), |found| Err(redirect(&found).into()))
 }
 
 /// Returns the time in the names of a 2.x backup's files, if `name` is its Bolt database.
@@ -91,8 +82,19 @@ pub(super) fn backup_time(name: &str) -> Option<&str> {
     name.strip_suffix(".gz").unwrap_or(name).strip_suffix(".bolt")
 }
 
-fn unsupported(found: &Path) -> String {
-    format!("{} is from InfluxDB 2.x, whose files are not supported; {ADVICE}", found.display())
+fn redirect(found: &Path) -> String {
+    format!("{} is from InfluxDB 2.x; {}", found.display(), advice(found))
+}
+
+/// Returns the command that imports the 2.x server or backup of which `found` is a part.
+fn advice(found: &Path) -> String {
+    let found = std::path::absolute(found).unwrap_or_else(|_| found.to_owned());
+    let source = found.ancestors().take(2).find(|it| Files::find(it).is_ok_and(|files| files.is_some()));
+    let command = "for the 2.x data, run `tidemarkd import-influxdb -influxdb-version 2` on";
+    match source {
+        Some(source) => format!("{command} {}", source.display()),
+        None => format!("{command} a configuration file that sets bolt-path and engine-path"),
+    }
 }
 
 /// Returns the directories that hold a source's files, with symbolic links both followed and not.
@@ -107,9 +109,7 @@ fn find_beside(source: &Path, roots: &[PathBuf]) -> Option<PathBuf> {
     roots.iter().find_map(|root| find_in(root)).or_else(|| any_bolt_file(source)).or_else(|| {
         // The package's upgrade writes this file next to `influxdb.conf`, wherever the 1.x data is.
         let path = Some(source).filter(|it| it.is_file())?.with_file_name("config.toml");
-        let table: toml::Table = read_text(&path)?.parse().ok()?;
-        let paths = PATH_KEYS.iter().filter_map(|key| table.get(*key)?.as_str());
-        paths.map(PathBuf::from).find(|it| it.exists())
+        PATH_KEYS.iter().filter_map(|key| configured_path(&path, key)).find(|it| it.exists())
     })
 }
 
@@ -146,9 +146,4 @@ fn bolt_file(dir: &Path) -> Option<PathBuf> {
 fn engine(dir: &Path) -> Option<PathBuf> {
     let is_id = |name: &str| name.len() == 16 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     entries(&dir.join("data")).ok()?.iter().any(|(name, _)| is_id(name)).then(|| dir.to_owned())
-}
-
-fn read_text(path: &Path) -> Option<String> {
-    let text = String::from_utf8(read_metadata_file(path).ok()?).ok()?;
-    Some(text.trim_start_matches('\u{feff}').to_owned())
 }

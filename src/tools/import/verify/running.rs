@@ -101,7 +101,14 @@ fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
         Ok(_) => {
             Err(format!("{url} is a Tidemark server; give the URL of the InfluxDB to compare it with").into())
         }
-        Err(RequestError::Rejected { status: ..=428, .. }) => Ok(connection),
+        Err(RequestError::Rejected { status: ..=428, .. }) => {
+            let version = connection.with_timeout(SETTLE_TIME).ping().ok().flatten().unwrap_or_default();
+            if version.trim_start_matches('v').starts_with("2.") {
+                let advice = "stop it and give its directory, or give the output of `influx backup`";
+                return Err(format!("{url} is InfluxDB 2, which cannot be compared by URL; {advice}").into());
+            }
+            Ok(connection)
+        }
         Err(failure) => Err(Error::from(failure).context(format!("failed to reach InfluxDB at {url}"))),
     }
 }
