@@ -2,6 +2,7 @@
 
 mod consensus;
 mod files;
+mod influxdb2;
 mod nodes;
 mod requests;
 mod texts;
@@ -17,7 +18,7 @@ pub struct Target {
     pub inputs: u64,
 }
 
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     Target {
         name: "line_protocol",
         run: tidemark_line_protocol::fuzz,
@@ -34,6 +35,7 @@ pub const TARGETS: [Target; 15] = [
     Target { name: "tsm", run: files::tsm, seeds: files::tsm_seeds, inputs: 100_000 },
     Target { name: "manifest", run: files::manifest, seeds: files::manifest_seeds, inputs: 1_000_000 },
     Target { name: "codec", run: files::codec, seeds: files::codec_seeds, inputs: 1_000_000 },
+    Target { name: "bolt", run: influxdb2::bolt, seeds: influxdb2::bolt_seeds, inputs: 50_000 },
     Target { name: "greeting", run: nodes::handshake, seeds: nodes::handshake_seeds, inputs: 1_000_000 },
     Target { name: "frames", run: nodes::frames, seeds: nodes::frames_seeds, inputs: 500_000 },
     Target { name: "calls", run: nodes::calls, seeds: nodes::calls_seeds, inputs: 400_000 },

@@ -42,7 +42,7 @@ pub fn write_file(path: &Path, bytes: &[u8]) {
     fs::write(path, bytes).expect("failed to write the file");
 }
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
+pub fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("failed to compress")
 }
@@ -298,14 +298,9 @@ fn earliest_group_is_imported_although_its_start_overflows() {
 }
 
 #[test]
-fn running_or_unsupported_source_is_refused() {
+fn running_source_is_refused() {
     let node = Node::start(ONE_CORE);
     let source = node.data_root().join("source");
-    for names in [&["influxd.bolt"][..], &["20240102T030405Z.bolt.gz", "20240102T030405Z.manifest"]] {
-        names.iter().for_each(|name| write_file(&source.join(name), b"{}"));
-        assert!(import_again(&node, &[]).1.contains("is from InfluxDB 2.x"), "{names:?}");
-        create_source(&source, Format::Legacy, &metadata());
-    }
     create_source(&source, Format::Directory, &metadata());
     // A process of that name that has a TSM file open stands for the server.
     let program = node.data_root().join("influxd");

@@ -1,8 +1,11 @@
 //! Checks that `import-influxdb` never silently takes the files that InfluxDB 2.x has superseded.
 
+use tidemark_tools::tsm1::meta::InfluxMeta;
+
 use super::import_schema_changes::import;
-use super::import_sources::{ALL_VALUES, Format, create_source, metadata, values};
+use super::import_sources::{ALL_VALUES, Format, create_source, metadata, values, write_file};
 use crate::support::Node;
+use crate::support::influxdb2::{ACME, Metadata};
 use crate::support::points::{QUIET, execute};
 use crate::support::repository::Repository;
 use crate::tools::foreign_files::run_script;
@@ -30,7 +33,7 @@ fn upgraded_source_needs_a_flag_in_every_step() {
     for step in steps {
         import(&source, &node, step).fails_with("influxd.bolt is from InfluxDB 2.x");
     }
-    import(&source, &node, "-influxdb-version 2").fails_with("export-lp");
+    import(&source, &node, "-influxdb-version 2").fails_with("influxd.bolt: page 0 is not a valid meta page");
     assert!(
         !source.sibling("tidemark-move-in").exists() && !execute(&node, "SHOW DATABASES").contains("\"d\"")
     );
@@ -81,20 +84,38 @@ fn version_2_files_that_may_be_unrelated_are_noted() {
 }
 
 #[test]
-fn source_with_only_version_2_files_is_refused_as_such() {
+fn upgraded_source_gives_its_version_2_files_on_request() {
+    let (source, node) = (source(Format::Directory, "true", "old"), Node::start(QUIET));
+    import(&source, &node, "-influxdb-version 2").fails_with("has no files of InfluxDB 2.x");
+    let bolt = Metadata::new(&InfluxMeta::default()).bucket(1, ACME, "new").to_bytes();
+    write_file(&source.sibling("oldv2/influxd.bolt"), &bolt);
+    let advice = format!("-influxdb-version 2` on {}", source.sibling("oldv2").display());
+    import(&source, &node, "-influxdb-version 2").fails_with(&advice);
+    write_file(&source.path.join("influxd.bolt"), &bolt);
+    import(&source, &node, "-influxdb-version 2").succeeds().prints("left out: the files of InfluxDB 1.x");
+    assert!(execute(&node, "SHOW DATABASES").contains(r#"[["new"]]"#));
+}
+
+#[test]
+fn part_of_version_2_is_refused_with_the_source_to_give() {
     let node = Node::start(QUIET);
-    let check = |script: &str, name: &str| {
+    let check = |script: &str, name: &str, flags: &str, expected: &str| {
         let source = source(Format::Directory, &format!("rm -r old/*; {script}"), name);
-        for flags in ["", "-influxdb-version 1"] {
-            import(&source, &node, flags).fails_with("is not an InfluxDB 1.x server").prints("export-lp");
-        }
+        let run = import(&source, &node, flags).fails_with("is not an InfluxDB 1.x server");
+        assert!(run.text.trim_end().ends_with(expected), "{name}: {}", run.text);
     };
     let server = format!("touch old/influxd.bolt; mkdir -p old/engine/{BUCKET}");
-    for name in ["old", "old/influxd.bolt", "old/engine", "old/engine/data", "etc/influxdb.conf"] {
-        check(&server, name);
+    for name in ["old/influxd.bolt", "old/engine", "old/engine/data", "etc/influxdb.conf"] {
+        for flags in ["", "-influxdb-version 1", "-influxdb-version 2"] {
+            check(&server, name, flags, "/old");
+        }
     }
-    check(&format!("mkdir -p old/{BUCKET}"), "old");
-    check("echo 'engine-path: /var/lib/influxdb/engine' >etc/config.yaml", "etc/config.yaml");
-    check(BACKUP, "old");
-    source(Format::Portable, BACKUP, "old").restore(&node, "").fails_with("is from InfluxDB 2.x");
+    check(&format!("mkdir -p old/{BUCKET}"), "old", "", "sets bolt-path and engine-path");
+    check(&server, "old", "-influxdb-version 1", "/old");
+    check(BACKUP, "old", "-influxdb-version 1", "/old");
+    check(BACKUP, "old/20250102T030405Z.bolt.gz", "", "/old");
+    let config = "echo 'engine-path: engine' >etc/config.yaml";
+    import(&source(Format::Directory, config, "etc/config.yaml"), &node, "")
+        .fails_with("does not set bolt-path");
+    source(Format::Portable, BACKUP, "old").restore(&node, "").fails_with("run `tidemarkd import-influxdb");
 }

@@ -1,9 +1,11 @@
 //! Test helpers: server processes, HTTP clients, workloads, and network and disk fault injection.
 
+pub mod bolt;
 pub mod client;
 pub mod clock;
 pub mod edge;
 pub mod influxdb;
+pub mod influxdb2;
 pub mod link;
 pub mod load;
 pub mod network;
