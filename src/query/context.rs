@@ -56,6 +56,8 @@ pub struct QueryContext {
 struct Inner {
     cancel_reason: Cell<Option<CancelReason>>,
     limits: Limits,
+    /// See [`QueryContext::keep_stored_types`].
+    keeps_stored_types: Cell<bool>,
     points: Cell<u64>,
     /// The points that INTO has dropped: the first reason, and their number.
     dropped: RefCell<Option<(String, u64)>>,
@@ -153,6 +155,16 @@ impl QueryContext {
     #[inline]
     pub(crate) fn limits(&self) -> Limits {
         self.inner.limits
+    }
+
+    /// Makes `::integer` and `::unsigned` read only the values that are stored with that type, and makes a
+    /// name without a cast warn if one shard group has several numeric types for it.
+    pub fn keep_stored_types(&self) {
+        self.inner.keeps_stored_types.set(true);
+    }
+
+    pub(crate) fn keeps_stored_types(&self) -> bool {
+        self.inner.keeps_stored_types.get()
     }
 
     /// Cancels the query at its next check. Only the first reason is recorded.

@@ -20,9 +20,16 @@ use crate::window::time_range;
 impl Scope<'_> {
     /// Records that a name with these `types` is read without a cast.
     pub(super) fn record_read(&mut self, name: &str, types: Types) {
-        if types.iter().any(|kind| kind.is_field() && !kind.is_convertible(types.preferred())) {
+        if self.hidden_type(types).is_some() {
             self.partly_read.insert(name.to_owned());
         }
+    }
+
+    /// Returns a type whose values a name without a cast skips, or converts although it must not.
+    fn hidden_type(&self, types: Types) -> Option<Type> {
+        let (preferred, may_convert) = (types.preferred(), !self.binder.context.keeps_stored_types());
+        let is_read = |kind: Type| kind == preferred || (may_convert && kind.is_convertible(preferred));
+        types.iter().find(|kind| kind.is_field() && !is_read(*kind))
     }
 
     /// Searches the groups by halves, so that a type that has changed between groups costs few lookups.
@@ -63,7 +70,7 @@ impl Scope<'_> {
     /// Returns a field that the query reads, and a type of it that another one in `schema` hides.
     async fn skipped_type(&self, schema: &MeasurementSchema) -> Result<Option<(&str, Type)>> {
         self.consume(self.partly_read.len()).await?;
-        let hidden = |name| Types::in_schema(schema, name).distinct_fields().get(1).copied();
+        let hidden = |name| self.hidden_type(Types::in_schema(schema, name));
         Ok(self.partly_read.iter().find_map(|name| Some((name.as_str(), hidden(name)?))))
     }
 }

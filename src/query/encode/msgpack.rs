@@ -197,7 +197,7 @@ pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zon
     for cells in values {
         match cells {
             Cells::Times(times) => put_time(out, times[row], options, zone),
-            Cells::Typed(column) => put_value(out, column, row),
+            Cells::Typed(column) => put_value(out, column, row, options),
             Cells::Mixed(cells) => put_cell(out, &cells[row], options, zone),
         }
     }
@@ -271,10 +271,17 @@ fn put_integer(out: &mut Vec<u8>, value: i64) {
     }
 }
 
-fn put_unsigned(out: &mut Vec<u8>, value: u64) {
+fn put_integer_cell(out: &mut Vec<u8>, value: i64, options: Options) {
     match value {
-        0..=0x7f => out.push(value as u8),
-        0x80..=0xff => out.extend_from_slice(&[0xcc, value as u8]),
+        0..=0x7f if options.is_typed => out.extend_from_slice(&[0xd0, value as u8]),
+        _ => put_integer(out, value),
+    }
+}
+
+fn put_unsigned_cell(out: &mut Vec<u8>, value: u64, options: Options) {
+    match value {
+        0..=0x7f if !options.is_typed => out.push(value as u8),
+        0..=0xff => out.extend_from_slice(&[0xcc, value as u8]),
         0x100..=0xffff => put_marked(out, 0xcd, (value as u16).to_be_bytes()),
         0x1_0000..=0xffff_ffff => put_marked(out, 0xce, (value as u32).to_be_bytes()),
         _ => put_marked(out, 0xcf, value.to_be_bytes()),
@@ -300,15 +307,15 @@ fn put_time(out: &mut Vec<u8>, time: i64, options: Options, zone: Option<Zone>) 
     out.extend_from_slice(&(time.rem_euclid(1_000_000_000) as i32).to_be_bytes());
 }
 
-fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
+fn put_value(out: &mut Vec<u8>, column: &Column, row: usize, options: Options) {
     if !column.is_present(row) {
         out.push(0xc0);
         return;
     }
     match &column.data {
         ColumnData::Float(values) => put_float(out, values[row]),
-        ColumnData::Integer(values) => put_integer(out, values[row]),
-        ColumnData::Unsigned(values) => put_unsigned(out, values[row]),
+        ColumnData::Integer(values) => put_integer_cell(out, values[row], options),
+        ColumnData::Unsigned(values) => put_unsigned_cell(out, values[row], options),
         ColumnData::Boolean(values) => out.push(if values[row] { 0xc3 } else { 0xc2 }),
         ColumnData::String(values) => put_str(out, values.get(row)),
     }
@@ -319,8 +326,8 @@ fn put_cell(out: &mut Vec<u8>, cell: &Cell, options: Options, zone: Option<Zone>
         Cell::Null => out.push(0xc0),
         Cell::Time(time) => put_time(out, *time, options, zone),
         Cell::Float(value) => put_float(out, *value),
-        Cell::Integer(value) => put_integer(out, *value),
-        Cell::Unsigned(value) => put_unsigned(out, *value),
+        Cell::Integer(value) => put_integer_cell(out, *value, options),
+        Cell::Unsigned(value) => put_unsigned_cell(out, *value, options),
         Cell::Boolean(value) => out.push(if *value { 0xc3 } else { 0xc2 }),
         Cell::String(text) => put_str(out, text),
         Cell::List(items) => {

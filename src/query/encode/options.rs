@@ -67,6 +67,8 @@ pub struct Options {
     pub epoch: Option<Epoch>,
     /// Writes times as RFC 3339 strings in every format. `epoch` must then be `None`.
     pub has_string_times: bool,
+    /// Makes MessagePack tell small integers from small unsigned integers.
+    pub is_typed: bool,
     /// Rows per chunk, or `None` if the response is not chunked.
     pub chunk_size: Option<usize>,
     /// Maximum rows in an unchunked response, or 0 for no limit.

@@ -252,10 +252,11 @@ impl Planner<'_> {
         conditions: &mut Vec<Rc<ScanCondition>>,
     ) -> Result<Option<PlannedSource>> {
         let (mut columns, mut positions) = (Vec::new(), Vec::with_capacity(inputs.len()));
+        let cast = !self.context.keeps_stored_types();
         for input in inputs {
             let name = || input.name.clone().into_bytes();
             let column = match input.place_in(at).and(input.kind.field_type()) {
-                Some(as_type) => Some(ScanColumn::Field { name: name(), as_type, cast: true }),
+                Some(as_type) => Some(ScanColumn::Field { name: name(), as_type, cast }),
                 None => (input.kind == Type::Tag).then(|| ScanColumn::Tag { name: name() }),
             };
             positions.push(column.is_some().then_some(columns.len()));

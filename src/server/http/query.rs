@@ -82,6 +82,7 @@ impl Http {
             needs_current_replicas: false,
             is_detached: parameters.is_true("async"),
             wants_advice: parameters.is_true("advice"),
+            keeps_stored_types: parameters.is_true("stored_types"),
             regex_bytes,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
@@ -117,7 +118,14 @@ impl Http {
             options.row_max = 0;
         }
         head.change.replace(Change::None);
-        self.execute_and_stream(statements, memory, is_large, context, options, cancellation).await
+        let keeps_stored_types = context.keeps_stored_types;
+        let mut response =
+            self.execute_and_stream(statements, memory, is_large, context, options, cancellation).await?;
+        if keeps_stored_types {
+            // Servers that lack the parameter ignore it, so the client needs a confirmation.
+            response.headers_mut().insert("x-tidemark-stored-types", HeaderValue::from_static("true"));
+        }
+        Ok(response)
     }
 
     /// Resolves the statements of a query against the request's default database and retention policy.
@@ -154,6 +162,7 @@ impl Http {
             format: head.format(),
             epoch: Epoch::from_parameter(parameters.get("epoch")).filter(|_| !has_string_times),
             has_string_times,
+            is_typed: parameters.is_true("typed"),
             chunk_size,
             is_for_spreadsheet: parameters.is_enabled(SafetyParameter::Spreadsheet)?,
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },

@@ -287,6 +287,9 @@ impl Executor {
             );
             sink.message("warning", &warning).await?;
         }
+        if request.keeps_stored_types {
+            query_context.keep_stored_types();
+        }
         let context = StatementContext {
             now: runtime.wall_ns(),
             query: query_context.clone(),

@@ -28,6 +28,8 @@ pub struct RequestContext {
     pub is_detached: bool,
     /// Set by `advice=true`. Other clients may take any message for a sign of incomplete data.
     pub wants_advice: bool,
+    /// Set by `stored_types=true`, for exports.
+    pub keeps_stored_types: bool,
     /// The size of a statement's compiled regexes. The request holds one copy, and the statement is charged
     /// for those of the other cores.
     pub regex_bytes: u64,
