@@ -12,6 +12,9 @@ use super::response::value_to_string;
 use super::session::{PRECISIONS, Result, Session, ShellError};
 use super::{backslash, editor, words};
 
+const SETTING_FAILED: &str = "failed to change a setting";
+const INSERT_FAILED: &str = "failed to insert a point";
+
 /// Runs one input line, which is either a shell command or InfluxQL.
 pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     let lower = line.trim().to_lowercase();
@@ -155,7 +158,7 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
          list of existing retention polices."
     );
     if !check_exists(session, &statement, &policy, &hint)? {
-        return stop_if_strict();
+        return stop_if_strict(SETTING_FAILED);
     }
     session.settings.retention_policy.clone_from(&policy);
     session.print_line(&format!("Using retention policy {policy}"))
@@ -164,13 +167,13 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
 /// Reports a failure to change a setting that later writes depend on.
 fn reject_setting(session: &Session, message: &str) -> Result {
     session.print_line(message)?;
-    stop_if_strict()
+    stop_if_strict(SETTING_FAILED)
 }
 
-/// Fails if `TIDEMARK_SHELL_STRICT` is 1. Otherwise a script continues with the old setting, as in `influx`.
-fn stop_if_strict() -> Result {
+/// Fails if `TIDEMARK_SHELL_STRICT` is 1. Otherwise a script continues, as in `influx`.
+fn stop_if_strict(message: &str) -> Result {
     if std::env::var_os("TIDEMARK_SHELL_STRICT").is_some_and(|value| value == "1") {
-        return Err(ShellError::Statement("failed to change a setting".into()));
+        return Err(ShellError::Statement(message.into()));
     }
     Ok(())
 }
@@ -223,7 +226,10 @@ fn set_node(session: &mut Session, line: &str) -> Result {
 fn run_insert(session: &mut Session, line: &str) -> Result {
     let insert = match insert(line) {
         Ok(insert) => insert,
-        Err(error) => return session.print_line(&format!("ERR: {error}")),
+        Err(error) => {
+            session.print_line(&format!("ERR: {error}"))?;
+            return stop_if_strict(INSERT_FAILED);
+        }
     };
     let settings = &session.settings;
     let target = WriteTarget {
@@ -233,7 +239,9 @@ fn run_insert(session: &mut Session, line: &str) -> Result {
         consistency: settings.consistency.clone(),
     };
     session.interrupt.clear();
-    if let Err(failure) = session.connection.write(&target, insert.line.as_bytes()) {
+    let written = session.connection.write(&target, insert.line.as_bytes());
+    session.catalog.invalidate();
+    if let Err(failure) = written {
         match &failure {
             // Scripts get the raw response body, as with `influx`. Interactive users get the message. With
             // several addresses, so do scripts, because it says whether the point may have been stored.
@@ -249,8 +257,8 @@ fn run_insert(session: &mut Session, line: &str) -> Result {
             session.print_line("Please set a database with the command \"use <database>\" or")?;
             session.print_line("INSERT INTO <database>.<retention-policy> <point>")?;
         }
+        return stop_if_strict(INSERT_FAILED);
     }
-    session.catalog.invalidate();
     Ok(())
 }
 

@@ -106,7 +106,7 @@ pub(crate) fn shell() -> Program {
             CERTIFICATE_DIRS,
             (
                 "TIDEMARK_SHELL_STRICT",
-                "If `1`, a failed `use`, `precision` or `consistency` ends a script with status 1.",
+                "If `1`, a failed `use`, `precision`, `consistency` or `insert` ends a script with status 1.",
             ),
             ("TIDEMARK_HISTORY", "History file. If empty, history is not saved."),
             ("PAGER", "Program that shows long results in an interactive session."),
