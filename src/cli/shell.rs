@@ -13,8 +13,8 @@ tidemark -database metrics -execute 'SELECT * FROM cpu' -format json -pretty
 # Start an interactive session that uses this database.
 tidemark -database metrics -host localhost -port 8086";
 
-// For text flags other than `-newdb`, an empty value is the same as an absent flag. The shell validates
-// `-format`, `-precision` and `-consistency` itself, as `influx` does.
+// For text flags, an empty value is the same as an absent flag, unless `parse` refuses it. The shell
+// validates `-format`, `-precision` and `-consistency` itself, as `influx` does.
 
 /// The shell of the Tidemark time-series database.
 ///
@@ -57,8 +57,13 @@ pub struct Flags {
     /// Query language. Only InfluxQL is supported.
     #[arg(long = "type", value_name = "LANGUAGE", default_value = "influxql")]
     query_type: String,
-    /// Output format. Default: `table` on a terminal, otherwise `column`.
-    #[arg(long, value_name = "column|csv|json|ndjson|line|table|vertical|markdown", default_value = "")]
+    /// Output format. Default: `table` on a terminal, otherwise `column`. `-export` writes `line` or
+    /// `parquet`.
+    #[arg(
+        long,
+        value_name = "column|csv|json|flatcsv|ndjson|line|table|vertical|markdown|parquet",
+        default_value = ""
+    )]
     pub format: String,
     /// Timestamp format. Default: `rfc3339` on a terminal, otherwise `ns`.
     #[arg(long, value_name = "rfc3339|h|m|s|ms|u|ns", default_value = "")]
@@ -82,7 +87,17 @@ pub struct Flags {
     /// to standard output.
     #[arg(long)]
     pub export: bool,
-    /// File to import or to export to. With `-import`, `-` means standard input.
+    /// with -import or -export, the measurement
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub measurement: String,
+    /// Export only the points at or after this RFC 3339 time.
+    #[arg(long, value_name = "TIME", default_value = "")]
+    pub start: String,
+    /// Export only the points before this RFC 3339 time.
+    #[arg(long, value_name = "TIME", default_value = "")]
+    pub end: String,
+    /// File to import or to export to, or a new directory for Parquet. With `-import`, `-` means standard
+    /// input.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub path: String,
     /// The file to import or export is compressed with gzip.
@@ -112,6 +127,12 @@ pub fn parse(arguments: &[String]) -> Result<Flags, Error> {
     // An unset variable in a script must not send the points to the database that the file names.
     if flags.newdb.is_empty() && matches.value_source("newdb") == Some(ValueSource::CommandLine) {
         return Err(Error::Flag("invalid value \"\" for flag -newdb: the name is empty".to_owned()));
+    }
+    // Nor must it widen an export.
+    for (name, value) in [("measurement", &flags.measurement), ("start", &flags.start), ("end", &flags.end)] {
+        if value.is_empty() && matches.value_source(name) == Some(ValueSource::CommandLine) {
+            return Err(Error::Flag(format!("invalid value \"\" for flag -{name}: the value is empty")));
+        }
     }
     let language = redact(&flags.query_type);
     let reason = match language {
@@ -179,6 +200,7 @@ mod tests {
         assert_eq!(parse("-password x -ssl --nope=1"), flag("flag provided but not defined: -nope"));
         assert_eq!(parse("-host"), flag("flag needs an argument: -host"));
         assert_eq!(parse("-port x"), flag("invalid value \"x\" for flag -port: parse error"));
+        assert_eq!(parse("-start="), flag("invalid value \"\" for flag -start: the value is empty"));
         assert_eq!(parse("-port x -h"), parse("-port x"));
         assert_eq!(parse("-port x -port 1"), parse("-port x"));
         assert_eq!(parse("-ssl=x"), flag("invalid boolean value \"x\" for -ssl: parse error"));

@@ -46,6 +46,8 @@ pub enum ErrorKind {
     TimeLimit,
     /// A query needs fewer series.
     SeriesLimit,
+    /// A query needs smaller chunks or fewer series.
+    MemoryLimit,
     /// The request was plain HTTP, but the server uses TLS.
     TlsRequired,
     /// The response to a TLS handshake was not TLS.
@@ -106,7 +108,8 @@ impl ErrorKind {
             _ if has("corrupted: ") => Self::Corrupt,
             _ if has("max-concurrent-queries") || has("retry later") => Self::Busy,
             _ if has("max-select-point") || has("query-timeout") => Self::TimeLimit,
-            _ if has("max-select-series") || has("bytes of memory") => Self::SeriesLimit,
+            _ if has("max-select-series") => Self::SeriesLimit,
+            _ if has("bytes of memory") => Self::MemoryLimit,
             _ => Self::Other,
         }
     }
@@ -240,7 +243,7 @@ mod tests {
             (413, "<h1>413 Request Entity Too Large</h1>", BodyRefused),
             (200, "max-concurrent-queries limit exceeded(2, 2)", Busy),
             (200, "query-timeout limit exceeded", TimeLimit),
-            (200, "query needs 9 bytes of memory, 8 are allowed", SeriesLimit),
+            (200, "query needs 9 bytes of memory, 8 are allowed", MemoryLimit),
             (400, "Client sent an HTTP request to an HTTPS server.", TlsRequired),
         ] {
             assert_eq!(classify(status, None, message), expected, "{message}");

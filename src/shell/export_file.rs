@@ -10,7 +10,7 @@
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -112,6 +112,20 @@ impl ExportFile {
             }
             _ => self.commit().map(|()| None),
         }
+    }
+
+    /// Returns the current end of the export, or `None` if written bytes cannot be taken back.
+    pub(crate) fn mark(&self) -> Option<Digest> {
+        if let Self::Staged(staged) = self { Some(staged.digest.clone()) } else { None }
+    }
+
+    /// Removes everything that was written after a [`mark`](Self::mark).
+    pub(crate) fn truncate(&mut self, mark: Digest) -> io::Result<()> {
+        let Self::Staged(staged) = self else { return Err(ErrorKind::NotSeekable.into()) };
+        staged.file.set_len(mark.length())?;
+        staged.file.seek(SeekFrom::Start(mark.length()))?;
+        staged.digest = mark;
+        Ok(())
     }
 
     fn writer(&mut self) -> &mut dyn Write {

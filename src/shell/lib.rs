@@ -34,12 +34,14 @@ mod progress;
 mod query;
 mod resend;
 pub mod response;
+mod result_schema;
 mod script;
 mod session;
 pub mod socket;
 mod spool;
 mod statement;
 mod text;
+mod unique_names;
 mod watch;
 mod words;
 
@@ -110,6 +112,7 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     if !flags.newdb.is_empty() && (!flags.import || !flags.execute.is_empty()) {
         return fail("-newdb applies only to -import".to_owned());
     }
+    let export = export::Options::from_flags(&flags).map_err(ShellError::Statement)?;
     let has_terminal = io::stdin().is_terminal();
     if flags.prompts_for_password() && !has_terminal {
         return fail("unable to prompt for a password with no TTY".to_owned());
@@ -133,7 +136,7 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     }
     match format::Format::from_name(&flags.format.to_lowercase()) {
         Some(format) => session.settings.format = format,
-        None if flags.format.is_empty() => {}
+        None if flags.format.is_empty() || export.as_ref().is_some_and(export::Options::is_parquet) => {}
         None => return fail(format!("Unknown output format {:?}.", flags.format)),
     }
     if !flags.execute.is_empty() {
@@ -142,8 +145,9 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     if flags.import {
         return import::run(&session, &flags).map_err(|error| ShellError::Statement(error.context("ERROR")));
     }
-    if flags.export {
-        return export::run(&session, &flags).map_err(|error| ShellError::Statement(error.context("ERROR")));
+    if let Some(options) = export {
+        return export::run(&session.connection, &options)
+            .map_err(|error| ShellError::Statement(error.context("ERROR")));
     }
     if !has_terminal {
         let mut bytes = Vec::new();

@@ -56,6 +56,22 @@ impl Digest {
         self.length += bytes.len() as u64;
         self.crc.update(bytes);
     }
+
+    pub(crate) fn length(&self) -> u64 {
+        self.length
+    }
+
+    pub(crate) fn crc(&self) -> u32 {
+        self.crc.sum()
+    }
+}
+
+impl Clone for Digest {
+    fn clone(&self) -> Self {
+        let mut crc = Crc::new();
+        crc.combine(&self.crc);
+        Self { length: self.length, crc }
+    }
 }
 
 impl Write for Digest {
@@ -290,7 +306,9 @@ fn is_results(head: &str) -> bool {
     let is_json = ["{\"results\":[{", "{\"error\":\""].iter().any(|start| json.starts_with(start));
     let is_ndjson =
         first.starts_with("{\"name\":\"") && (first.contains(",\"time\":") || !first.contains(','));
-    let is_csv = is_header(first) || first.strip_prefix("name,").is_some_and(is_header);
+    // In `flatcsv`, tags come between the name and the time.
+    let is_csv = is_header(first)
+        || first.strip_prefix("name,").is_some_and(|it| is_header(it) || it.contains(",time,"));
     let is_vertical = first.starts_with("-[ 1 ]-");
     is_column || is_table || is_markdown || is_json || is_ndjson || is_csv || is_vertical || is_point(first)
 }
@@ -310,7 +328,7 @@ fn is_header(columns: &str) -> bool {
         "id,database,",
         "retention_policy,name,",
     ];
-    ["name,name", "tagKey", "key", "count"].contains(&columns)
+    ["name,name", "name,name_2", "tagKey", "key", "count"].contains(&columns)
         || STARTS.iter().any(|start| columns.starts_with(start))
 }
 

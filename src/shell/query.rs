@@ -2,16 +2,12 @@
 
 use std::time::Instant;
 
-use tidemark_influxql::{
-    Measurement, MeasurementName, Parameters, Source, Statement, parse_query, quote_ident,
-};
-
 use super::chart::Chart;
-use super::connection::{Connection, QueryRequest, RequestError, ResponseStream};
-use super::format::{Format, FormatContext, Formatter, Schema, SchemaSource, escape_controls, formatter};
+use super::connection::{QueryRequest, RequestError, ResponseStream};
+use super::format::{ColumnsChanged, Format, FormatContext, Formatter, escape_controls, formatter};
 use super::output::{ResultWriter, is_closed_pipe};
 use super::progress::QueryProgress;
-use super::response::value_to_string;
+use super::result_schema;
 use super::session::{Result, Session, ShellError};
 use super::statement::{caret, qualify_sources};
 
@@ -43,16 +39,20 @@ pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
         text: query_text,
         database: settings.database.clone(),
         retention_policy: settings.retention_policy.clone(),
-        epoch: match is_chart || settings.format == Format::Line {
+        epoch: match settings.format {
             // Line protocol and charts both need numeric nanosecond timestamps.
-            true => "ns".to_owned(),
-            false => settings.precision.clone(),
+            _ if is_chart => "ns".to_owned(),
+            Format::Line => "ns".to_owned(),
+            Format::FlatCsv => String::new(),
+            _ => settings.precision.clone(),
         },
         chunked: settings.chunked,
         chunk_size: settings.chunk_size,
         node: settings.node,
         timeout: None,
         wants_advice: session.is_interactive && session.output.is_terminal,
+        wants_types: !is_chart && settings.format.is_typed(),
+        wants_stored_types: false,
     };
     session.interrupt.clear();
     let started = Instant::now();
@@ -91,7 +91,7 @@ enum Outcome {
     Success,
     /// The request failed or was interrupted, or the response was not a query result.
     RequestFailed(String),
-    /// The server's JSON response contained an error.
+    /// The server's response contained an error.
     QueryFailed(String),
 }
 
@@ -119,7 +119,10 @@ fn execute_and_print(
         Ok(outcome) => Ok(outcome),
         // The user quit the pager, which is not an error.
         Err(error) if is_closed_pipe(&error) && session.is_interactive => Ok(Outcome::Success),
-        Err(error) => Err(ShellError::Output(error)),
+        Err(error) => match error.downcast::<ColumnsChanged>() {
+            Ok(error) => Ok(Outcome::RequestFailed(error.to_string())),
+            Err(error) => Err(ShellError::Output(error)),
+        },
     }
 }
 
@@ -131,7 +134,7 @@ fn write_response(
     progress: Option<&QueryProgress>,
     advice: &mut Vec<String>,
 ) -> std::io::Result<Outcome> {
-    let is_json = chunks.is_json();
+    let is_query_response = chunks.is_query_response();
     let mut error = None;
     for chunk in chunks {
         let mut chunk = match chunk {
@@ -161,7 +164,7 @@ fn write_response(
     formatter.finish(out)?;
     Ok(match error {
         None => Outcome::Success,
-        Some(error) if is_json => Outcome::QueryFailed(error),
+        Some(error) if is_query_response => Outcome::QueryFailed(error),
         Some(error) => Outcome::RequestFailed(error),
     })
 }
@@ -171,64 +174,12 @@ fn format_context(session: &Session, format: Format, request: &QueryRequest) -> 
         pretty: session.settings.pretty,
         width: session.output.size().map(|(columns, _)| columns),
         is_terminal: session.output.writes_to_terminal(),
-        schema: (format == Format::Line).then(|| schema_source(&session.connection, request)),
+        schema: match format {
+            Format::Line => Some(result_schema::for_each_measurement(&session.connection, request)),
+            Format::FlatCsv => Some(result_schema::for_all_measurements(&session.connection, request)),
+            _ => None,
+        },
     }
-}
-
-/// Returns a callback that fetches a measurement's tag keys and field types for the `line` format.
-fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
-    let connection = connection.clone();
-    let (sources, default_database) = (selected_measurements(&request.text), request.database.clone());
-    Box::new(move |measurement| {
-        // Field types differ between databases and between retention policies, so use those of the query.
-        let name = MeasurementName::Name(measurement.to_owned());
-        let source = sources.iter().find(|source| source.name == name).or(sources.first());
-        let database = source.and_then(|source| source.database.as_ref()).unwrap_or(&default_database);
-        let from = match source.and_then(|source| source.retention_policy.as_ref()) {
-            Some(policy) => format!("{}.{}", quote_ident(policy), quote_ident(measurement)),
-            None => quote_ident(measurement),
-        };
-        let rows = |statement: String| {
-            let request =
-                QueryRequest { text: statement, database: database.clone(), ..QueryRequest::default() };
-            let response = connection.query_buffered(&request).unwrap_or_default();
-            response.results.into_iter().flat_map(|result| result.series).flat_map(|series| series.values)
-        };
-        let mut schema = Schema::default();
-        for row in rows(format!("SHOW TAG KEYS FROM {from}")) {
-            schema.tag_keys.extend(row.first().map(value_to_string));
-        }
-        let mut floats = Vec::new();
-        for row in rows(format!("SHOW FIELD KEYS FROM {from}")) {
-            let suffix = match row.get(1).and_then(|kind| kind.as_str()) {
-                Some("integer") => 'i',
-                Some("unsigned") => 'u',
-                Some("float") => {
-                    floats.extend(row.first().map(value_to_string));
-                    continue;
-                }
-                _ => continue,
-            };
-            schema.integer_suffixes.extend(row.first().map(|name| (value_to_string(name), suffix)));
-        }
-        // `SELECT` returns a field as a float if it is a float in any shard.
-        schema.integer_suffixes.retain(|name, _| !floats.contains(name));
-        schema
-    })
-}
-
-/// Returns the measurements in the `FROM` clauses of `SELECT` statements, ignoring subqueries.
-fn selected_measurements(text: &str) -> Vec<Measurement> {
-    let statements = parse_query(text, &Parameters::new()).map(|query| query.statements).unwrap_or_default();
-    let sources = statements.into_iter().flat_map(|statement| match statement {
-        Statement::Select(select) => select.sources,
-        _ => Vec::new(),
-    });
-    let measurements = sources.filter_map(|source| match source {
-        Source::Measurement(measurement) => Some(measurement),
-        Source::Subquery(_) => None,
-    });
-    measurements.collect()
 }
 
 fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {

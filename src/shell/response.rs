@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// One JSON document from `/query`: a complete response, or one chunk of it.
+/// One document from `/query`: a complete response, or one chunk of it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct QueryResponse {
@@ -30,6 +30,19 @@ pub struct Series {
     pub values: Vec<Vec<Value>>,
     /// True if the series continues in a later chunk.
     pub partial: bool,
+    /// The type of the numbers in each column. Empty if the response was JSON.
+    #[serde(skip)]
+    pub number_types: Vec<Option<NumberType>>,
+}
+
+/// If the cells of a column differ, it has the greatest of their types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NumberType {
+    /// Signed or unsigned. Servers without `typed=true` encode small values of both alike.
+    Whole,
+    Integer,
+    Unsigned,
+    Float,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -70,6 +83,11 @@ impl Series {
             self.tags.iter().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
         tags.sort_unstable();
         tags
+    }
+
+    /// Returns `None` if the column has no numbers, or the response was JSON.
+    pub(crate) fn number_type(&self, column: usize) -> Option<NumberType> {
+        self.number_types.get(column).copied().flatten()
     }
 
     /// Returns whether this series has the same name, tags and columns as `other`.

@@ -23,7 +23,7 @@ pub(crate) const COMMANDS: [CommandHelp; 17] = [
     command(
         "format",
         "<format>",
-        "set the output format: column, csv, json, ndjson, line, table, vertical or markdown",
+        "set the output format: column, csv, json, flatcsv, ndjson, line, table, vertical or markdown",
     ),
     command("precision", "<format>", "set the timestamp format: rfc3339, h, m, s, ms, u or ns"),
     command("consistency", "<level>", "set the write consistency level: any, one, quorum or all"),

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use ureq::http::Response;
 
+use super::decoder::{Decoder, MESSAGE_PACK};
+use super::typed::read_document;
 use crate::error::{Error, ErrorKind};
 use crate::response::QueryResponse;
 
@@ -108,10 +110,14 @@ pub(super) fn rejection_within(response: Response<ureq::Body>, bytes_max: u64) -
     RequestError::Rejected { status, kind, message, body, retry_after }
 }
 
-/// Reads the body of an error response, up to `bytes_max`.
+/// Reads the body of an error response, up to `bytes_max`. Converts MessagePack to JSON.
 pub(super) fn read_error_body(response: Response<ureq::Body>, bytes_max: u64) -> String {
+    let is_message_pack = response.headers().get("content-type").is_some_and(|kind| kind == MESSAGE_PACK);
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(bytes_max).read_to_end(&mut bytes);
+    if is_message_pack && let Ok(document) = read_document(&mut Decoder::new(&bytes[..])) {
+        return serde_json::json!({ "error": document.first_error() }).to_string();
+    }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 

@@ -1,7 +1,8 @@
 //! Reads responses in MessagePack, which unlike JSON tells floats from integers and keeps invalid UTF-8.
 
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::Read;
 
+use super::decoder::{DecodeError, Decoder, Token};
 use super::error::RequestError;
 use crate::error::{Error, Result};
 
@@ -22,35 +23,22 @@ pub enum Node {
 }
 
 impl Node {
-    fn read(input: &mut impl Read, depth: u32) -> io::Result<Self> {
-        let marker = number(input, 1)? as u8;
-        let (length, is_string) = match marker {
-            0xc0 => return Ok(Self::Null),
-            0xc2 | 0xc3 => return Ok(Self::Boolean(marker == 0xc3)),
-            0x00..=0x7f | 0xe0.. => return Ok(Self::Integer((marker as i8).into())),
-            0xcb => return Ok(Self::Float(f64::from_bits(number(input, 8)?))),
-            0xcc..=0xcf => return Ok(Self::Unsigned(number(input, 1 << (marker - 0xcc))?)),
-            0xd0..=0xd3 => {
-                let bytes = 1 << (marker - 0xd0);
-                let (value, unused) = (number(input, bytes)? as i64, 64 - 8 * bytes);
-                return Ok(Self::Integer(value << unused >> unused));
+    fn read(input: &mut Decoder<impl Read>, depth: u32) -> Result<Self, DecodeError> {
+        let length = match input.next()? {
+            Token::Null => return Ok(Self::Null),
+            Token::Boolean(value) => return Ok(Self::Boolean(value)),
+            Token::Float(value) => return Ok(Self::Float(value)),
+            Token::Small(value) => return Ok(Self::Integer(value.into())),
+            Token::Integer(value) => return Ok(Self::Integer(value)),
+            Token::Unsigned(value) => return Ok(Self::Unsigned(value)),
+            Token::String(text) => return Ok(Self::String(text.to_vec())),
+            Token::Array(length) if depth < DEPTH_MAX => length,
+            Token::Map(length) if depth < DEPTH_MAX => 2 * length,
+            Token::Time { .. } | Token::Array(_) | Token::Map(_) => {
+                return Err(DecodeError::expected("a value"));
             }
-            0xa0..=0xbf => (u64::from(marker - 0xa0), true),
-            0xd9..=0xdb => (number(input, 1 << (marker - 0xd9))?, true),
-            0x90..=0x9f => (u64::from(marker - 0x90), false),
-            0xdc | 0xdd => (number(input, 2 << (marker - 0xdc))?, false),
-            0x80..=0x8f => (2 * u64::from(marker - 0x80), false),
-            0xde | 0xdf => (2 * number(input, 2 << (marker - 0xde))?, false),
-            _ => return Err(io::ErrorKind::InvalidData.into()),
         };
-        let mut text = Vec::new();
-        if is_string && input.take(length).read_to_end(&mut text)? as u64 == length {
-            Ok(Self::String(text))
-        } else if !is_string && depth < DEPTH_MAX {
-            (0..length).map(|_| Self::read(input, depth + 1)).collect::<io::Result<_>>().map(Self::List)
-        } else {
-            Err(io::ErrorKind::InvalidData.into())
-        }
+        (0..length).map(|_| Self::read(input, depth + 1)).collect::<Result<_, _>>().map(Self::List)
     }
 
     pub fn items(&self) -> &[Self] {
@@ -82,8 +70,8 @@ pub(super) fn read_series(
     let rejected = |error: Error| RequestError::rejected(status, &error, String::new());
     let lost = |error| RequestError::Unreachable(format!("failed to read the response: {error}").into());
     let is_partial = |node: &Node| matches!(node.get("partial"), Node::Boolean(true));
-    let (mut body, mut is_complete) = (BufReader::new(body), false);
-    while !body.fill_buf().map_err(lost)?.is_empty() {
+    let (mut body, mut is_complete) = (Decoder::new(body), false);
+    while body.has_more().map_err(lost)? {
         let chunk = Node::read(&mut body, 0).map_err(lost)?;
         let results = chunk.get("results").items();
         let result = results.first().unwrap_or(&chunk);
@@ -97,9 +85,4 @@ pub(super) fn read_series(
         is_complete = results.len() == 1 && !is_partial(result) && !series.last().is_some_and(is_partial);
     }
     if is_complete && status == 200 { Ok(()) } else { Err(rejected("the response is incomplete".into())) }
-}
-
-fn number(input: &mut impl Read, bytes: usize) -> io::Result<u64> {
-    let mut buffer = [0; 8];
-    input.read_exact(&mut buffer[8 - bytes..]).map(|()| u64::from_be_bytes(buffer))
 }

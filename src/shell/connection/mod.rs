@@ -2,13 +2,16 @@
 //! and clones share a socket pool and the choice of a node (see [`failover`]).
 
 mod address;
+mod decoder;
 mod endpoint;
 mod error;
 mod message_pack;
 mod requests;
 mod response_stream;
+mod rows;
 #[cfg(test)]
 mod tests;
+mod typed;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,6 +19,7 @@ use std::time::Duration;
 
 pub(crate) use self::address::reject_embedded_password;
 pub use self::address::{Address, DEFAULT_PORT, Target};
+pub(crate) use self::decoder::Token;
 use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::PROBE_TIMEOUT;
 pub use self::error::RequestError;
@@ -23,8 +27,16 @@ pub use self::message_pack::Node;
 pub(crate) use self::requests::VERSION_HEADER;
 pub use self::requests::{QueryRequest, WriteTarget, percent_decode, percent_encode};
 pub(crate) use self::response_stream::ResponseStream;
+pub(crate) use self::rows::{ListedRow, Listing, RowVisitor, Tags};
 use crate::failover::{self, NodeCheck, Selection};
 use crate::socket::WaitHooks;
+
+/// Passes arbitrary bytes to the readers of MessagePack responses, which must not panic.
+pub fn fuzz(bytes: &[u8]) {
+    let _ = message_pack::read_series(200, bytes, |_| Ok(()));
+    let _ = rows::read_rows(200, bytes, &mut Listing::default());
+    let _ = typed::read_document(&mut decoder::Decoder::new(bytes));
+}
 
 #[derive(Clone)]
 pub struct Connection {

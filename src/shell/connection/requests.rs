@@ -11,10 +11,12 @@ use tidemark_client::internal::Resend;
 use ureq::http::Response;
 
 use super::Connection;
+use super::decoder::MESSAGE_PACK;
 use super::endpoint::Endpoint;
 use super::error::{RequestError, connection_failure, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
+use super::rows::{RowVisitor, read_rows};
 use crate::error::{Error, Result};
 use crate::failover;
 use crate::resend;
@@ -25,7 +27,9 @@ pub(crate) const VERSION_HEADER: &str = "x-influxdb-version";
 
 const OCTET_STREAM: &str = "application/octet-stream";
 const FORM: &str = "application/x-www-form-urlencoded";
-const MESSAGE_PACK: &str = "application/x-msgpack";
+
+/// Confirms `stored_types=true`.
+const STORED_TYPES_HEADER: &str = "x-tidemark-stored-types";
 
 /// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
 const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;
@@ -49,6 +53,10 @@ pub struct QueryRequest {
     pub timeout: Option<Duration>,
     /// Asks for messages about likely mistakes in the query.
     pub wants_advice: bool,
+    /// Asks for MessagePack, so that numbers keep their types.
+    pub wants_types: bool,
+    /// Asks the server to warn if it converts stored numbers to another type.
+    pub wants_stored_types: bool,
 }
 
 /// The destination and parameters of a write request.
@@ -92,9 +100,14 @@ impl Connection {
         add(request.chunked, "chunked", "true");
         add(request.chunked && request.chunk_size > 0, "chunk_size", &chunk_size);
         add(request.wants_advice, "advice", "true");
+        add(request.wants_types, "typed", "true");
+        // MessagePack's own times lack the offset of `tz()`.
+        add(request.wants_types && request.epoch.is_empty(), "time_format", "rfc3339");
+        add(request.wants_stored_types, "stored_types", "true");
         add(request.node > 0, "node_id", &node_id);
         // Send the query in the body, because it may exceed the URL length limit.
         let body = format!("q={}", percent_encode(&request.text));
+        let node = Self { accept: request.wants_types.then_some(MESSAGE_PACK), ..node.clone() };
         let response =
             node.send("POST", "query", &parameters, Some((body.as_bytes(), FORM)), request.timeout)?;
         if self.node_count() > 1 && failover::is_unavailable(response.status().as_u16()) {
@@ -125,8 +138,32 @@ impl Connection {
         chunk_rows: u64,
         visit: impl FnMut(&Node) -> Result<()>,
     ) -> Result<(), RequestError> {
+        let response = self.query_message_pack(text, chunk_rows, &[])?;
+        read_series(response.status().as_u16(), response.into_body().into_reader(), visit)
+    }
+
+    /// Like [`query_exact`](Self::query_exact), but streams single cells, asks for `stored_types`, and
+    /// returns the warnings instead of failing for them.
+    pub(crate) fn query_rows(
+        &self,
+        text: &str,
+        chunk_rows: u64,
+        visitor: &mut impl RowVisitor,
+    ) -> Result<Vec<String>, RequestError> {
+        let response = self.query_message_pack(text, chunk_rows, &[("stored_types", "true")])?;
+        visitor.begin(response.headers().contains_key(STORED_TYPES_HEADER));
+        read_rows(response.status().as_u16(), response.into_body().into_reader(), visitor)
+    }
+
+    fn query_message_pack(
+        &self,
+        text: &str,
+        chunk_rows: u64,
+        options: &[(&str, &str)],
+    ) -> Result<Response<ureq::Body>, RequestError> {
         let (body, chunk_size) = (format!("q={}", percent_encode(text)), chunk_rows.to_string());
         let parameters = [("epoch", "ns"), ("chunked", "true"), ("chunk_size", &chunk_size)];
+        let parameters = [&parameters[..], options].concat();
         let query = |node: &Self| {
             let node = Self { accept: Some(MESSAGE_PACK), watches_posts: true, ..node.clone() };
             let response = node.send("POST", "query", &parameters, Some((body.as_bytes(), FORM)), None)?;
@@ -136,10 +173,9 @@ impl Connection {
             {
                 return Err(rejection(response));
             }
-            Ok((status, response.into_body().into_reader()))
+            Ok(response)
         };
-        let (status, body) = self.with_failover(|| Resend::Always, query)?;
-        read_series(status, body, visit)
+        self.with_failover(|| Resend::Always, query)
     }
 
     /// Writes line protocol.

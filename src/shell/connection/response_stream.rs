@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use tidemark_influxql::{Parameters, parse_query};
 use ureq::http::Response;
 
+use super::decoder::{DecodeError, Decoder, MESSAGE_PACK};
 use super::error::{ERROR_BYTES_MAX, RequestError, error_message, read_error_body};
+use super::typed::read_document;
 use crate::interrupt::Interrupt;
 use crate::response::QueryResponse;
-
-const ENDED_EARLY: &str = "the response ended before its last chunk";
 
 /// No server disconnects a client for a shorter pause.
 const RISKY_PAUSE: Duration = Duration::from_secs(3);
 
-/// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
+/// Yields the documents of a response as they arrive. Dropping it early closes the connection, which
 /// makes the server cancel the query.
 pub(crate) struct ResponseStream {
     status: u16,
     documents: Documents,
-    is_json: bool,
+    is_query_response: bool,
     is_chunked: bool,
     is_finished: bool,
     /// True once a chunk has contained an error, so that an error status need not be reported separately.
@@ -33,11 +33,26 @@ pub(crate) struct ResponseStream {
     longest_pause: Duration,
 }
 
-type Documents = serde_json::StreamDeserializer<
-    'static,
-    serde_json::de::IoRead<BufReader<Box<dyn Read + Send>>>,
-    QueryResponse,
->;
+type Documents = Box<dyn Iterator<Item = Result<QueryResponse, DecodeError>> + Send>;
+
+fn json_documents(body: impl Read + Send + 'static) -> Documents {
+    let documents = serde_json::Deserializer::from_reader(BufReader::with_capacity(64 << 10, body));
+    Box::new(documents.into_iter().map(|document| {
+        document.map_err(|error| match error.io_error_kind() {
+            Some(_) => DecodeError::Io(error.into()),
+            None if error.is_eof() => DecodeError::EndedEarly,
+            None => DecodeError::Invalid(error.to_string()),
+        })
+    }))
+}
+
+fn message_pack_documents(body: impl Read + Send + 'static) -> Documents {
+    let mut input = Decoder::new(body);
+    Box::new(std::iter::from_fn(move || match input.has_more() {
+        Ok(has_more) => has_more.then(|| read_document(&mut input)),
+        Err(error) => Some(Err(error)),
+    }))
+}
 
 impl ResponseStream {
     pub(super) fn new(
@@ -47,24 +62,20 @@ impl ResponseStream {
         interrupt: Interrupt,
     ) -> Self {
         let status = response.status().as_u16();
-        let is_json = response
-            .headers()
-            .get("content-type")
-            .and_then(|value| value.to_str().ok())
-            .is_none_or(|kind| kind.contains("json"));
-        let reader: Box<dyn Read + Send> = match is_json {
-            true => Box::new(response.into_body().into_reader()),
-            false => {
-                let body = read_error_body(response, ERROR_BYTES_MAX);
-                let text = serde_json::json!({ "error": error_message(&body) });
-                Box::new(std::io::Cursor::new(text.to_string().into_bytes()))
+        let content_type = response.headers().get("content-type").and_then(|value| value.to_str().ok());
+        let (documents, is_query_response) = match content_type.unwrap_or("json") {
+            MESSAGE_PACK => (message_pack_documents(response.into_body().into_reader()), true),
+            kind if kind.contains("json") => (json_documents(response.into_body().into_reader()), true),
+            _ => {
+                let error = Some(error_message(&read_error_body(response, ERROR_BYTES_MAX)));
+                let document = QueryResponse { error, ..QueryResponse::default() };
+                (Box::new(std::iter::once(Ok(document))) as Documents, false)
             }
         };
-        let documents = serde_json::Deserializer::from_reader(BufReader::with_capacity(64 << 10, reader));
         Self {
             status,
-            documents: documents.into_iter(),
-            is_json,
+            documents,
+            is_query_response,
             is_chunked,
             is_finished: false,
             has_error: false,
@@ -75,10 +86,24 @@ impl ResponseStream {
         }
     }
 
-    /// Returns whether the body is JSON. Any other body, such as a proxy's error page, is yielded as an error
-    /// document.
-    pub(crate) fn is_json(&self) -> bool {
-        self.is_json
+    /// Returns whether the body is JSON or MessagePack. Any other body, such as a proxy's error page, is
+    /// yielded as an error document.
+    pub(crate) fn is_query_response(&self) -> bool {
+        self.is_query_response
+    }
+
+    pub(crate) fn status(&self) -> u16 {
+        self.status
+    }
+}
+
+/// Converts the failure to read a body. See [`cut_off`] for `pause`.
+pub(super) fn body_failure(error: DecodeError, pause: Duration) -> RequestError {
+    match error {
+        DecodeError::Io(_) | DecodeError::EndedEarly => cut_off(&error.to_string(), pause),
+        DecodeError::Invalid(_) => {
+            RequestError::Unreachable(format!("invalid response from server: {error}").into())
+        }
     }
 }
 
@@ -118,21 +143,17 @@ impl Iterator for ResponseStream {
             }
             Some(Err(error)) => {
                 self.is_finished = true;
-                Some(Err(match error.io_error_kind() {
-                    // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
-                    // changed.
-                    _ if self.interrupt.is_set() => RequestError::Interrupted,
-                    Some(_) => cut_off(&std::io::Error::from(error).to_string(), self.longest_pause),
-                    None if error.is_eof() => cut_off(ENDED_EARLY, self.longest_pause),
-                    None => {
-                        RequestError::Unreachable(format!("invalid response from server: {error}").into())
-                    }
+                // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
+                // changed.
+                Some(Err(match self.interrupt.is_set() {
+                    true => RequestError::Interrupted,
+                    false => body_failure(error, self.longest_pause),
                 }))
             }
             None => {
                 self.is_finished = true;
                 if self.status == 200 && !self.has_error && self.results_due > 0 {
-                    return Some(Err(cut_off(ENDED_EARLY, self.longest_pause)));
+                    return Some(Err(body_failure(DecodeError::EndedEarly, self.longest_pause)));
                 }
                 let is_rejected = self.status != 200 && !self.has_error;
                 is_rejected.then(|| {

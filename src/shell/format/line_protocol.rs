@@ -1,26 +1,15 @@
-//! Formats rows as line protocol. JSON does not distinguish integers from floats or tags from string fields,
-//! so the types come from the measurement's schema. Numeric columns that are not in the schema, such as
-//! `mean`, are written as floats.
+//! Formats rows as line protocol. A result does not distinguish tags from string fields, so those come from
+//! the measurement's schema. So do the types of numbers, as far as the response leaves them open.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io::{self, Write};
 
 use serde_json::Value;
 use tidemark_line_protocol::format::{put_field_key, put_measurement, put_string, put_tag};
 
 use super::Formatter;
-use crate::response::{QueryResponse, Series};
-
-/// The tag keys and integer fields of a measurement.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Schema {
-    pub tag_keys: HashSet<String>,
-    /// Maps each integer field to its line protocol suffix, `i` or `u`.
-    pub integer_suffixes: HashMap<String, char>,
-}
-
-/// Returns the schema of the named measurement.
-pub(crate) type SchemaSource = Box<dyn FnMut(&str) -> Schema>;
+use super::schema::{Schema, SchemaSource};
+use crate::response::{NumberType, QueryResponse, Series};
 
 pub(crate) struct LineProtocol {
     source: Option<SchemaSource>,
@@ -68,20 +57,17 @@ pub(crate) fn put_row(
     line: &mut Vec<u8>,
 ) -> bool {
     put_measurement(line, series.name.as_bytes());
-    let is_tag = |column: &str| schema.tag_keys.contains(column) && !series.tags.contains_key(column);
+    let tag_key = |column: &str, value: &Value| schema.tag_key(series, column).filter(|_| value.is_string());
     let mut tags = series.sorted_tags();
     let columns = || series.columns.iter().zip(row).enumerate().filter(|(at, _)| *at != time_index);
-    tags.extend(columns().filter_map(|(_, (column, value))| match value {
-        Value::String(text) if is_tag(column) => Some((column.as_str(), text.as_str())),
-        _ => None,
-    }));
+    tags.extend(columns().filter_map(|(_, (column, value))| tag_key(column, value).zip(value.as_str())));
     tags.sort_unstable();
     for (key, value) in tags {
         put_tag(line, key.as_bytes(), value.as_bytes());
     }
     let mut separator = b' ';
-    for (_, (column, value)) in columns() {
-        if value.is_null() || is_tag(column) || value.is_array() || value.is_object() {
+    for (at, (column, value)) in columns() {
+        if value.is_null() || tag_key(column, value).is_some() || value.is_array() || value.is_object() {
             continue;
         }
         line.push(separator);
@@ -90,10 +76,19 @@ pub(crate) fn put_row(
         line.push(b'=');
         match value {
             Value::String(text) => put_string(line, text.as_bytes()),
+            Value::Number(number) => {
+                let (text, listed) = (number.as_str(), schema.integer_suffixes.get(column).copied());
+                let (text, suffix) = match series.number_type(at) {
+                    None => (text, listed),
+                    Some(NumberType::Whole) => (text, listed.or(Some('i'))),
+                    Some(NumberType::Integer) => (text, Some('i')),
+                    Some(NumberType::Unsigned) => (text, Some('u')),
+                    Some(NumberType::Float) => (text.strip_suffix(".0").unwrap_or(text), None),
+                };
+                line.extend_from_slice(text.as_bytes());
+                line.extend(suffix.map(|suffix| suffix as u8));
+            }
             other => line.extend_from_slice(other.to_string().as_bytes()),
-        }
-        if let (Value::Number(_), Some(suffix)) = (value, schema.integer_suffixes.get(column)) {
-            line.push(*suffix as u8);
         }
     }
     if let Some(time) = row.get(time_index).filter(|time| time.is_number()) {
@@ -118,7 +113,7 @@ mod tests {
     #[test]
     fn schema_determines_tags_and_integers() {
         let source: SchemaSource = Box::new(|_| Schema {
-            tag_keys: ["host".to_owned()].into(),
+            tag_columns: [("host".to_owned(), "host".to_owned())].into(),
             integer_suffixes: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
         });
         let text = r#"{"results":[{"series":[{"name":"a b","columns":["time","host","n","u","s","ok",
@@ -128,6 +123,29 @@ mod tests {
             render(Format::Line, FormatContext { schema: Some(source), ..default_context() }, &[text]),
             "a\\ b,host=x\\ y n=3i,u=4u,s=\"q\\\"q\",ok=true,v=1.5 5\na\\ b n=1i,v=2 7\n"
         );
+    }
+
+    #[test]
+    fn types_of_the_response_override_the_schema() {
+        let schema = Schema {
+            tag_columns: [("a".to_owned(), "a".to_owned())].into(),
+            integer_suffixes: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
+        };
+        let check = |column: &str, number: &str, number_type, expected: &str| {
+            let text = format!(r#"{{"name":"m","columns":["time","{column}"],"values":[[1,{number}]]}}"#);
+            let number_types = vec![None, Some(number_type)];
+            let series = Series { number_types, ..serde_json::from_str(&text).unwrap() };
+            let mut line = Vec::new();
+            put_row(&series, &schema, &series.values[0], 0, &mut line);
+            assert_eq!(String::from_utf8(line).unwrap(), format!("m {expected} 1\n"));
+        };
+        check("n", "1.5", NumberType::Float, "n=1.5");
+        check("n", "20.0", NumberType::Float, "n=20");
+        check("u", "1", NumberType::Integer, "u=1i");
+        check("alias", "1", NumberType::Unsigned, "alias=1u");
+        check("alias", "1", NumberType::Whole, "alias=1i");
+        check("u", "1", NumberType::Whole, "u=1u");
+        check("a", "1", NumberType::Integer, "a=1i");
     }
 
     #[test]

@@ -1,26 +1,30 @@
 //! Output formats for query results. `column`, `csv` and `json` match `influx` byte for byte. The others are
 //! Tidemark extensions.
 //!
-//! A [`Formatter`] receives a response one chunk at a time. `csv`, `ndjson`, `line`, `markdown` and
-//! `vertical` stream their output, and `table` buffers one block of rows. `column` buffers all rows to align
-//! them, and `json` buffers them to produce a single document.
+//! A [`Formatter`] receives a response one chunk at a time. `table` buffers one block of rows. `column`
+//! buffers all rows to align them, and `json` buffers them to produce a single document. The other formats
+//! stream their output.
 
 mod column;
 mod csv;
 mod escape;
+mod flat_csv;
 mod formatter;
 mod json;
 mod line_protocol;
 mod markdown;
 mod ndjson;
+mod schema;
 mod table;
 mod tabwriter;
 mod vertical;
 
 pub(crate) use escape::escape_controls;
+pub(crate) use flat_csv::ColumnsChanged;
 pub(crate) use formatter::Formatter;
 pub(crate) use json::push_json_string as json_string;
-pub(crate) use line_protocol::{Schema, SchemaSource, put_row};
+pub(crate) use line_protocol::put_row;
+pub(crate) use schema::{Schema, SchemaSource};
 pub(crate) use tabwriter::Tabwriter;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +32,7 @@ pub(crate) enum Format {
     Column,
     Csv,
     Json,
+    FlatCsv,
     Ndjson,
     Line,
     Table,
@@ -36,10 +41,11 @@ pub(crate) enum Format {
 }
 
 /// All formats and their names, in the order that help lists them.
-pub(crate) const FORMATS: [(&str, Format); 8] = [
+pub(crate) const FORMATS: [(&str, Format); 9] = [
     ("column", Format::Column),
     ("csv", Format::Csv),
     ("json", Format::Json),
+    ("flatcsv", Format::FlatCsv),
     ("ndjson", Format::Ndjson),
     ("line", Format::Line),
     ("table", Format::Table),
@@ -56,6 +62,11 @@ impl Format {
         FORMATS.iter().find(|&&(_, format)| format == self).map_or("", |&(name, _)| name)
     }
 
+    /// Returns whether the format shows the difference between floats and integers.
+    pub(crate) fn is_typed(self) -> bool {
+        matches!(self, Self::FlatCsv | Self::Ndjson | Self::Line)
+    }
+
     /// Returns whether the format is meant for reading on screen, and so may use the pager.
     pub(crate) fn is_human_readable(self) -> bool {
         matches!(self, Self::Column | Self::Table | Self::Vertical | Self::Markdown)
@@ -69,7 +80,7 @@ pub(crate) struct FormatContext {
     pub width: Option<usize>,
     /// True if the output may use colors and box-drawing characters.
     pub is_terminal: bool,
-    /// Looks up tag keys and field types for the `line` format.
+    /// Looks up tag keys and field types for `line` and `flatcsv`.
     pub schema: Option<SchemaSource>,
 }
 
@@ -78,6 +89,7 @@ pub(crate) fn formatter(format: Format, context: FormatContext) -> Box<dyn Forma
         Format::Column => Box::new(column::Column::new(context.is_terminal)),
         Format::Csv => Box::new(csv::Csv::default()),
         Format::Json => Box::new(json::Json::new(context.pretty)),
+        Format::FlatCsv => Box::new(flat_csv::FlatCsv::new(context.schema)),
         Format::Ndjson => Box::new(ndjson::Ndjson),
         Format::Line => Box::new(line_protocol::LineProtocol::new(context.schema)),
         Format::Table => Box::new(table::Table::new(context.width, context.is_terminal)),
@@ -117,7 +129,7 @@ pub(super) mod tests {
     #[test]
     fn help_lists_every_format() {
         let choices = FORMATS.map(|(name, _)| name).join("|");
-        assert!(tidemark_cli::shell::help().contains(&format!("-format {choices}\n")));
+        assert!(tidemark_cli::shell::help().contains(&format!("-format {choices}|parquet\n")));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Newline-delimited JSON for tools such as `jq`. Each row is an object that holds the measurement as `name`,
-//! then the tags, then the columns.
+//! then the tags, then the columns. Of those with the same key, only the last is written.
 
+use std::collections::HashMap;
 use std::io::{self, Write};
 
 use super::{Formatter, json_string};
@@ -20,13 +21,14 @@ impl Formatter for Ndjson {
                 json_string(key, text);
                 text.push(':');
             };
-            if !series.name.is_empty() && !series.columns.iter().any(|column| column == "name") {
+            let last = HashMap::<_, _>::from_iter(series.columns.iter().map(String::as_str).zip(0..));
+            let is_last = Vec::from_iter(series.columns.iter().zip(0..).map(|(it, at)| last[&**it] == at));
+            if !series.name.is_empty() && !last.contains_key("name") && !series.tags.contains_key("name") {
                 push_key(&mut prefix, "name");
                 json_string(&series.name, &mut prefix);
             }
             for (key, value) in series.sorted_tags() {
-                // A column takes precedence over a tag with the same name.
-                if !series.columns.iter().any(|column| column == key) {
+                if !last.contains_key(key) {
                     push_key(&mut prefix, key);
                     json_string(value, &mut prefix);
                 }
@@ -34,7 +36,7 @@ impl Formatter for Ndjson {
             for row in &series.values {
                 line.clear();
                 line.push_str(&prefix);
-                for (column, value) in series.columns.iter().zip(row) {
+                for ((column, value), _) in series.columns.iter().zip(row).zip(&is_last).filter(|it| *it.1) {
                     push_key(&mut line, column);
                     match value.as_str() {
                         Some(text) => json_string(text, &mut line),
@@ -53,6 +55,16 @@ impl Formatter for Ndjson {
 mod tests {
     use crate::format::Format;
     use crate::format::tests::{CHUNKS, default_context, render};
+
+    #[test]
+    fn repeated_keys_keep_their_last_value() {
+        let text = r#"{"results":[{"series":[{"name":"diskio","tags":{"name":"sda","x":"tag"},
+            "columns":["time","x","x"],"values":[[1,2,3]]}]}]}"#;
+        assert_eq!(
+            render(Format::Ndjson, default_context(), &[text]),
+            "{\"name\":\"sda\",\"time\":1,\"x\":3}\n"
+        );
+    }
 
     #[test]
     fn every_row_is_an_object() {

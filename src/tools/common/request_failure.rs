@@ -120,7 +120,7 @@ mod tests {
             (QueryError::Timeout, ErrorKind::TimeLimit),
             (QueryError::TooManyPoints { requested, max }, ErrorKind::TimeLimit),
             (QueryError::TooManySeries { requested, max }, ErrorKind::SeriesLimit),
-            (QueryError::MemoryLimitExceeded { requested, max }, ErrorKind::SeriesLimit),
+            (QueryError::MemoryLimitExceeded { requested, max }, ErrorKind::MemoryLimit),
             (MetaError::DatabaseNotFound("d".into()).into(), ErrorKind::DatabaseNotFound),
             (MetaError::RetentionPolicyExists.into(), ErrorKind::AlreadyExists),
         ] {

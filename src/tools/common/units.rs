@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat};
+pub(crate) use tidemark_shell::export::parse_time;
 
 use crate::Result;
 
@@ -29,14 +30,6 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 /// Formats Unix nanoseconds as RFC 3339 in UTC.
 pub(crate) fn format_time(time: i64) -> String {
     DateTime::from_timestamp_nanos(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
-}
-
-/// Parses the RFC 3339 value of the flag `name` to Unix nanoseconds.
-pub(crate) fn parse_time(name: &str, text: &str) -> Result<i64> {
-    let time = DateTime::parse_from_rfc3339(text).ok().and_then(|time| time.timestamp_nanos_opt());
-    time.ok_or_else(|| {
-        format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}").into()
-    })
 }
 
 /// Parses the value of the flag `name`, such as `36h` or `1w2d`, to nanoseconds. The unit `m` is refused,

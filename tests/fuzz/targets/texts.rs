@@ -1,4 +1,4 @@
-//! Fuzzes the text formats that clients send.
+//! Fuzzes the text formats that clients send, and the responses that the shell reads.
 
 fn to_seeds(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
@@ -28,4 +28,12 @@ pub fn influxql_seeds() -> Vec<Vec<u8>> {
          BEGIN SELECT count(v) INTO :MEASUREMENT FROM m GROUP BY time(5m) END /* note */; \
          CREATE USER u WITH PASSWORD 'it''s' WITH ALL PRIVILEGES",
     ])
+}
+
+/// MessagePack responses, as the shell reads them.
+pub fn response_seeds() -> Vec<Vec<u8>> {
+    let rows = b"\x81\xa7results\x91\x82\xa8messages\x91\x82\xa5level\xa7warning\xa4text\xa1w\xa6series\x91\
+        \x84\xa4name\xa1m\xa4tags\x81\xa1k\xa1v\xa7columns\x92\xa4time\xa1v\xa6values\x93\x92\x01\xc3\
+        \x92\xd1\x01\x02\xcb\x3f\xf8\0\0\0\0\0\0\x92\xc7\x0c\x05\0\0\0\0\0\0\0\x01\0\0\0\x02\xcc\x07";
+    vec![rows.to_vec(), b"\x81\xa5error\xa2no".to_vec()]
 }

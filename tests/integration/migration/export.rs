@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use crate::support::Node;
@@ -52,6 +52,70 @@ fn import_of_an_empty_file_prints_totals() {
     assert!(run.status == 0 && run.out.contains("Processed 0 inserts"), "{}{}", run.out, run.err);
 }
 
+pub(super) fn node_with_lines(configuration: &str, lines: &[u8]) -> Node {
+    let node = Node::start(configuration);
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().request("POST", "/write?db=d&unsigned=true", &[], lines).status, 204);
+    node
+}
+
+#[test]
+fn filters_are_exact_to_the_nanosecond() {
+    let node =
+        node_with_lines("", b"m v=1i 1\nm v=2i 2\nm v=3 1000000000000000\nm v=4 1000000000000001\nn v=1 2");
+    let range = ["-start", "1970-01-01T00:00:00.000000002Z", "-end", "1970-01-12T13:46:40.000000001Z"];
+    let run = shell(&node, &[&["-export", "-measurement", "m"], &range[..]].concat());
+    assert_eq!(points(&run.out), ["m v=2i 2", "m v=3 1000000000000000"], "{}", run.err);
+    let run = shell(&node, &["-export", "-measurement", "absent"]);
+    assert!(run.status == 1 && run.out.is_empty() && run.err.contains("not found"), "{}", run.err);
+    let run = shell(&node, &["-export", "-format", "csv"]);
+    assert!(run.status == 0 && run.err.starts_with("warning: -export ignores this -format"), "{}", run.err);
+    let run = shell(&node, &["-export", "-format", "parquet", "-execute", "SHOW DATABASES"]);
+    assert!(run.status == 1 && run.out.is_empty(), "{}", run.out);
+}
+
+/// Settings under which one query cannot read the points of [`write_series`].
+pub(super) const LIMITS: [&str; 2] =
+    ["[coordinator]\nmax-select-point = 5000", "[coordinator]\nmax-select-series = 2"];
+
+/// Returns the written lines, sorted.
+pub(super) fn write_series(node: &Node) -> Vec<String> {
+    let mut lines = Vec::from_iter((0..15_000).map(|at| format!("m,host=h{} v={at}i {at}", at % 5)));
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().write("db=d", &lines.join("\n")).status, 204);
+    lines.sort();
+    lines
+}
+
+#[test]
+fn limits_of_the_server_do_not_change_the_points() {
+    for limit in LIMITS {
+        let node = Node::start(limit);
+        let (expected, path) = (write_series(&node), node.data_root().join("export.gz"));
+        assert!(node.client().query("d", "SELECT * FROM m GROUP BY *").contains("max-select-"), "{limit}");
+        let run = shell(&node, &["-export", "-compressed", "-path", &path.to_string_lossy()]);
+        assert_eq!((run.status, run.err.as_str()), (0, ""), "{limit}");
+        let file = fs::File::open(path).expect("failed to open the export");
+        let text = std::io::read_to_string(flate2::read::GzDecoder::new(file)).expect("invalid gzip");
+        for text in [text, shell(&node, &["-export"]).out] {
+            let mut points = points(&text);
+            points.sort_unstable();
+            assert!(points == expected, "{limit}: {} points", points.len());
+        }
+    }
+}
+
+/// Returns the lines of a request's head, and its body.
+pub(super) fn read_query(stream: &TcpStream) -> (Vec<String>, String) {
+    let mut reader = BufReader::new(stream);
+    let head: Vec<_> =
+        (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut query = String::new();
+    let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut query);
+    (head, query)
+}
+
 /// Starts a server with one point. Its result for statements that contain `keyword` also has the JSON members
 /// `extra`. Returns its port.
 fn mock_server(keyword: &'static str, extra: &'static str) -> u16 {
@@ -65,12 +129,7 @@ fn mock_server(keyword: &'static str, extra: &'static str) -> u16 {
     let port = listener.local_addr().expect("failed to get the local address").port();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let mut reader = BufReader::new(&stream);
-            let head: Vec<_> =
-                (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-            let mut query = String::new();
-            let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut query);
+            let (_, query) = read_query(&stream);
             let series =
                 SERIES.iter().find(|(word, _)| query.contains(word)).map_or("", |(_, series)| series);
             let extra = if query.contains(keyword) { extra } else { "" };

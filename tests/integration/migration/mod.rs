@@ -1,6 +1,7 @@
 //! Moving data from and to InfluxDB.
 
 mod export;
+pub mod export_parquet;
 mod finish;
 mod guide;
 mod import;

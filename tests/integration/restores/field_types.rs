@@ -1,7 +1,9 @@
 //! Backup, restore and export of a field that has two types in one shard.
 
 use crate::backups::backup::{stdout_of_success, tidemarkd};
+use crate::migration::export_parquet::{export, rows};
 use crate::support::Node;
+use crate::tools::shell::shell;
 
 #[test]
 fn both_types_of_a_field_survive_backup_restore_and_export() {
@@ -46,4 +48,27 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
     let export = stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-db", "copy"]));
     let lines: Vec<&str> = export.lines().filter(|line| line.starts_with("m ")).collect();
     assert_eq!(lines, ["m v=1i 1", "m v=\"two\" 2", "m v=\"three\" 3"]);
+}
+
+#[test]
+fn exports_never_convert_the_numeric_types_of_one_shard_silently() {
+    let node = Node::start("[engine]\ncores = 1");
+    let client = node.client();
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    client.query("", "CREATE DATABASE d; CREATE DATABASE i; CREATE DATABASE u");
+    assert_eq!(client.write("db=d", "m v=1.5 1").status, 204);
+    for (database, line) in [("i", "m v=9007199254740993i 2"), ("u", "m v=3u 3")] {
+        assert_eq!(client.write(&format!("db={database}&unsigned=true"), line).status, 204);
+        let backup = directory.path().join(database).to_string_lossy().into_owned();
+        for command in [&["backup"][..], &["restore", "-newdb", "d", "-replace"]] {
+            let arguments = [command, &["-host", &client.address, "-db", database, &backup]].concat();
+            stdout_of_success(&tidemarkd(&node, &arguments));
+        }
+    }
+    let path = directory.path().join("parquet");
+    let run = export(&node, &path, &["-database", "d"]);
+    assert_eq!(run.status, 0, "{}", run.err);
+    assert_eq!(rows(&path), ["1 v_float=1.5", "2 v_integer=9007199254740993i", "3 v_unsigned=3u"]);
+    let run = shell(&node, &["-export", "-database", "d"]);
+    assert!(run.status == 1 && run.err.contains("MISSING: values may be missing: v of m"), "{}", run.err);
 }

@@ -432,7 +432,7 @@ fn an_export_of_corrupt_data_keeps_the_previous_one() {
 #[test]
 fn redirection_replaces_earlier_results_in_every_format() {
     let node = node_with_point();
-    for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson"] {
+    for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson", "flatcsv"] {
         for query in ["SELECT * FROM m", "SHOW DATABASES"] {
             let path = node.data_root().join(format);
             let run = |script: &str| shell(&node, &["-database", "d", "-format", format, "-execute", script]);

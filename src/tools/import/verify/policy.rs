@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tidemark_influxql::quote_ident;
 use tidemark_model::{SeriesKey, Value};
 use tidemark_shell::connection::Node;
+use tidemark_shell::export::{SPLITS_PER_TAG, split_series};
 
 use super::compare::{Collector, Part, Point, Side};
 use super::server::Server;
@@ -12,9 +13,6 @@ use crate::{ErrorKind, Result};
 
 /// For fields with these names, InfluxDB returns something other than their values.
 const SYSTEM_FIELDS: [&[u8]; 5] = [b"_name", b"_fieldKey", b"_seriesKey", b"_tagKey", b"_tagValue"];
-
-/// Series are split by 4 bits of each of the last 8 characters of each tag.
-const SPLITS_PER_TAG: usize = 32;
 
 pub(super) struct PolicyReader<'a> {
     pub server: &'a Server,
@@ -57,14 +55,15 @@ impl<'a> PolicyReader<'a> {
                 }
                 Err(error) => error,
             };
-            if error.kind() == ErrorKind::SeriesLimit && filters.is_empty() {
+            let has_many_series = matches!(error.kind(), ErrorKind::SeriesLimit | ErrorKind::MemoryLimit);
+            if has_many_series && filters.is_empty() {
                 tags = self.server.rows(&format!("SHOW TAG KEYS ON {database} FROM {from}"))?.concat();
             }
             if error.kind() == ErrorKind::TimeLimit && time.start + 1 < time.end {
                 let middle = time.start.midpoint(time.end);
                 pieces.push((middle..time.end, filters.clone()));
                 pieces.push((time.start..middle, filters));
-            } else if error.kind() == ErrorKind::SeriesLimit && filters.len() < tags.len() * SPLITS_PER_TAG {
+            } else if has_many_series && filters.len() < tags.len() * SPLITS_PER_TAG {
                 let halves = split_series(&tags, filters.len());
                 pieces.extend(halves.map(|half| (time.clone(), [&filters[..], &[half]].concat())));
             } else {
@@ -146,12 +145,4 @@ impl Side for PolicyReader<'_> {
     fn read<T: Collector>(&mut self, parts: &[Part]) -> Result<Vec<Result<T>>> {
         parts.iter().map(|part| self.read_part(part)).collect()
     }
-}
-
-/// Returns two complementary conditions on one bit of one character of a tag. Each `depth` tests another bit.
-fn split_series(tags: &[String], depth: usize) -> [String; 2] {
-    let (tag, step) = (quote_ident(&tags[depth % tags.len()]), depth / tags.len());
-    let class = (0x20..0x7f).filter(|it| it >> (step % 4) & 1 == 1).map(|it: u8| format!(r"\x{it:x}"));
-    let class = String::from_iter(class);
-    ["=~", "!~"].map(|operator| format!(" AND {tag}::tag {operator} /[{class}].{{{}}}$/", step / 4))
 }

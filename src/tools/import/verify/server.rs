@@ -78,7 +78,9 @@ impl Server {
             let error = Error::from(&failure).context(self.connection.target().address.url());
             match (failure, error.kind()) {
                 (RequestError::Rejected { status: 429 | 502..=504, .. }, _) | (_, ErrorKind::Busy) => {}
-                (_, ErrorKind::TimeLimit | ErrorKind::SeriesLimit) => return Ok(Err(error)),
+                (_, ErrorKind::TimeLimit | ErrorKind::SeriesLimit | ErrorKind::MemoryLimit) => {
+                    return Ok(Err(error));
+                }
                 (RequestError::Rejected { .. }, _) => attempts += 1,
                 _ => self.was_unreachable.store(true, Ordering::Relaxed),
             }

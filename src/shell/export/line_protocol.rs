@@ -1,0 +1,250 @@
+//! Exports in the format that `-import` and `influx -import` read: DDL statements for the databases and
+//! retention policies, followed by line protocol.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io::{self, Write};
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use chrono::DateTime;
+use tidemark_cli::errln;
+use tidemark_influxql::quote_ident;
+
+use super::line_output::{LineOutput, write_error};
+use super::options::{Format, Options};
+use super::pieces::{Piece, TimesSeen, read_in_pieces};
+use super::report::Report;
+use super::server::{Database, Policy, Server};
+use crate::error::{Error, Result};
+use crate::export_file::ExportFile;
+use crate::format::{Schema, put_row};
+
+/// Number of rows to request per response chunk.
+const CHUNK_ROWS: u64 = 10_000;
+
+/// Exports to the file given by `-path`, or to standard output. An export with problems fails, and does not
+/// replace an earlier export.
+pub(super) fn run(server: &Server<'_>, options: &Options) -> Result {
+    // List the databases before opening the file, so that a wrong password or name fails before an existing
+    // file is truncated.
+    let databases = server.databases(options)?;
+    let file = match &options.path {
+        None => ExportFile::InPlace(crate::spool::stdout()),
+        Some(path) => {
+            ExportFile::create(Path::new(path)).map_err(|error| format!("failed to write {path}: {error}"))?
+        }
+    };
+    let mut out = LineOutput::new(file, options.format == Format::CompressedLineProtocol)?;
+    out.write_text(ddl(&databases).as_bytes())?;
+    let mut report = Report::default();
+    for database in &databases {
+        for policy in &database.policies {
+            export_policy(server, database, policy, &options.time, &mut report, &mut out)?;
+        }
+    }
+    report.problems.extend(server.take_warnings());
+    report.add_unreadable_measurements(&databases);
+    let file = out.finish().map_err(write_error)?;
+    let may_be_stdout = matches!(file, ExportFile::InPlace(_));
+    if report.problems.is_empty() {
+        file.commit().map_err(write_error)?;
+    } else if let Some(path) = file.commit_incomplete().map_err(write_error)? {
+        errln!("note: the previous export is unchanged; this one is in {}", path.display());
+    }
+    report.print(&databases, options, !may_be_stdout)
+}
+
+/// Returns the file's DDL section and the `# DML` line that ends it.
+fn ddl(databases: &[Database]) -> String {
+    let mut text = "# DDL\n".to_owned();
+    for database in databases {
+        text += &format!("CREATE DATABASE {}\n", quote_ident(&database.name));
+        for Policy { name, duration, shard_duration, replication, is_default } in &database.policies {
+            text +=
+                &policy_statement(&database.name, name, duration, replication, shard_duration, *is_default);
+            text.push('\n');
+        }
+    }
+    text + "# DML\n"
+}
+
+/// Returns the statement that sets up a retention policy in a newly created database. Durations use the
+/// format of `SHOW RETENTION POLICIES`.
+pub fn policy_statement(
+    database: &str,
+    policy: &str,
+    policy_duration: &str,
+    replication: &str,
+    shard_duration: &str,
+    is_default: bool,
+) -> String {
+    // A new database already has an `autogen` policy.
+    let verb = if policy == "autogen" { "ALTER" } else { "CREATE" };
+    format!(
+        "{verb} RETENTION POLICY {} ON {} DURATION {} REPLICATION {replication} \
+         SHARD DURATION {shard_duration}{}",
+        quote_ident(policy),
+        quote_ident(database),
+        duration_literal(policy_duration),
+        if is_default { " DEFAULT" } else { "" }
+    )
+}
+
+/// Writes the `# CONTEXT-…` comments that tell an import which database and retention policy the following
+/// lines belong to.
+pub fn write_context(out: &mut dyn Write, database: &str, policy: &str) -> io::Result<()> {
+    writeln!(out, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")
+}
+
+/// Converts a duration to InfluxQL, which spells an unlimited duration as `INF`.
+fn duration_literal(text: &str) -> &str {
+    if text == "0s" { "INF" } else { text }
+}
+
+fn export_policy(
+    server: &Server<'_>,
+    database: &Database,
+    policy: &Policy,
+    time: &RangeInclusive<i64>,
+    report: &mut Report,
+    out: &mut LineOutput,
+) -> Result {
+    let mut context = Vec::new();
+    write_context(&mut context, &database.name, &policy.name).map_err(write_error)?;
+    out.write_text(&context)?;
+    let quoted = quote_ident(&database.name);
+    for name in BTreeSet::from_iter(&database.measurements) {
+        let from = database.source(policy, name);
+        let mut measurement = Measurement { database: &quoted, from: &from, fields: FieldTypes::new() };
+        measurement.fetch_fields(server)?;
+        // A query returns one type per field. If a field has several, query each shard group separately,
+        // because it has only one type within a shard group. The server warns if that is not so.
+        let ranges = match measurement.fields.values().any(|types| types.len() > 1) {
+            true => shard_groups(server, database, policy, time)?,
+            false => vec![time.clone()],
+        };
+        for range in ranges {
+            let tag_keys = || server.first_column(&format!("SHOW TAG KEYS ON {quoted} FROM {from}"));
+            read_in_pieces(Piece::new(range, CHUNK_ROWS), out, tag_keys, |piece, out, seen| {
+                measurement.export_rows(server, piece, out, seen)
+            })?;
+        }
+        if !measurement.fields.is_empty() {
+            report.add(database, name, out.take_point_count());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the part of `time` in each shard group of a retention policy that overlaps it.
+fn shard_groups(
+    server: &Server<'_>,
+    database: &Database,
+    policy: &Policy,
+    time: &RangeInclusive<i64>,
+) -> Result<Vec<RangeInclusive<i64>>> {
+    let groups = server.rows("SHOW SHARD GROUPS").map_err(|error| {
+        error.context("exporting a field that has more than one type requires admin privileges")
+    })?;
+    // The first and the last group may reach beyond the range of `i64`.
+    let nanoseconds = |text: String| {
+        let time = DateTime::parse_from_rfc3339(&text)
+            .map_err(|_| Error::from(format!("SHOW SHARD GROUPS returned an invalid time: {text}")))?;
+        let beyond = if time.timestamp() < 0 { i64::MIN } else { i64::MAX };
+        Result::<_>::Ok(time.timestamp_nanos_opt().unwrap_or(beyond))
+    };
+    let mut ranges = Vec::new();
+    for row in groups.iter().filter(|row| row.text(1) == database.name && row.text(2) == policy.name) {
+        let (first, last) = (nanoseconds(row.text(3))?, nanoseconds(row.text(4))?.saturating_sub(1));
+        ranges.push(first.max(*time.start())..=last.min(*time.end()));
+    }
+    ranges.retain(|range| !range.is_empty());
+    Ok(ranges)
+}
+
+/// The names of the types that each field has in any shard group.
+type FieldTypes = HashMap<String, Vec<String>>;
+
+/// A measurement in one retention policy.
+struct Measurement<'a> {
+    /// Quoted for InfluxQL.
+    database: &'a str,
+    /// The fully qualified name, quoted for InfluxQL.
+    from: &'a str,
+    fields: FieldTypes,
+}
+
+impl Measurement<'_> {
+    fn fetch_fields(&mut self, server: &Server<'_>) -> Result {
+        self.fields.clear();
+        for row in server.rows(&format!("SHOW FIELD KEYS ON {} FROM {}", self.database, self.from))? {
+            self.fields.entry(row.text(0)).or_default().push(row.text(1));
+        }
+        Ok(())
+    }
+
+    /// Writes the rows of a piece as line protocol.
+    fn export_rows(
+        &mut self,
+        server: &Server<'_>,
+        piece: &Piece,
+        out: &mut LineOutput,
+        seen: &mut TimesSeen,
+    ) -> Result {
+        let (condition, mut schema, mut line) = (piece.condition(), None, Vec::new());
+        let statement = format!("SELECT *::field FROM {}{condition} GROUP BY *", self.from);
+        server.stream(&statement, piece.chunk_rows, |series| {
+            // All series of a result have the same columns, of which the first is the time.
+            let fields = series.columns.get(1..).unwrap_or_default();
+            let schema = match &mut schema {
+                Some(schema) => schema,
+                None => schema.insert(self.schema(server, fields, &condition)?),
+            };
+            let ends = [series.values.first(), series.values.last()].into_iter().flatten();
+            ends.filter_map(|row| row.first()?.as_i64()).for_each(|time| seen.add(time));
+            for row in &series.values {
+                line.clear();
+                if put_row(&series, schema, row, 0, &mut line) {
+                    out.write_point(&line)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns which of `columns` are integers in the rows that match `condition`. Fails if a type is
+    /// unknown, because JSON does not distinguish integers from floats.
+    fn schema(&mut self, server: &Server<'_>, columns: &[String], condition: &str) -> Result<Schema> {
+        if columns.iter().any(|column| !self.fields.contains_key(column)) {
+            // A field was created after the types were fetched.
+            self.fetch_fields(server)?;
+        }
+        let mut schema = Schema::default();
+        for column in columns {
+            let field_type = match self.fields.get(column).map(Vec::as_slice) {
+                Some([field_type]) => Some(field_type.clone()),
+                _ => self.planned_type(server, column, condition)?,
+            };
+            let suffix = match field_type.as_deref() {
+                Some("integer") => 'i',
+                Some("unsigned") => 'u',
+                Some("float" | "string" | "boolean") => continue,
+                _ => {
+                    return Err(
+                        format!("failed to find the type of the field {column} of {}", self.from).into()
+                    );
+                }
+            };
+            schema.integer_suffixes.insert(column.clone(), suffix);
+        }
+        Ok(schema)
+    }
+
+    /// Returns the type that the query plan gives a field in the rows that match `condition`.
+    fn planned_type(&self, server: &Server<'_>, field: &str, condition: &str) -> Result<Option<String>> {
+        let statement = format!("EXPLAIN SELECT {}::field FROM {}{condition}", quote_ident(field), self.from);
+        let plan = server.first_column(&statement)?;
+        let fields = plan.iter().find_map(|line| line.strip_prefix("AUXILIARY FIELDS: "));
+        Ok(fields.and_then(|fields| fields.rsplit_once("::")).map(|(_, field_type)| field_type.to_owned()))
+    }
+}

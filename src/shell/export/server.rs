@@ -1,0 +1,194 @@
+//! Runs the queries of an export, and lists what there is to export.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use tidemark_influxql::quote_ident;
+
+use super::options::Options;
+use super::pieces::retry_while_busy;
+use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, RowVisitor};
+use crate::error::{Error, ErrorKind, Result};
+use crate::response::{Series, value_to_string};
+
+/// Rows per chunk of a `SHOW` statement.
+const LISTING_CHUNK_ROWS: u64 = 10_000;
+
+pub(super) struct Server<'a> {
+    connection: &'a Connection,
+    warnings: RefCell<BTreeSet<String>>,
+}
+
+pub(super) struct Database {
+    pub name: String,
+    pub policies: Vec<Policy>,
+    /// The selected measurements. The server has replaced any invalid UTF-8 in their names.
+    pub measurements: Vec<String>,
+}
+
+/// A retention policy, as `SHOW RETENTION POLICIES` lists it.
+pub(super) struct Policy {
+    pub name: String,
+    pub duration: String,
+    pub shard_duration: String,
+    pub replication: String,
+    pub is_default: bool,
+}
+
+impl Database {
+    /// Returns the fully qualified name of a measurement, quoted for InfluxQL.
+    pub(super) fn source(&self, policy: &Policy, measurement: &str) -> String {
+        [&self.name, &policy.name, measurement].map(quote_ident).join(".")
+    }
+}
+
+pub(super) struct Row(Vec<Value>);
+
+impl Row {
+    pub(super) fn text(&self, column: usize) -> String {
+        self.0.get(column).map(value_to_string).unwrap_or_default()
+    }
+}
+
+impl<'a> Server<'a> {
+    pub(super) fn new(connection: &'a Connection) -> Self {
+        Self { connection, warnings: RefCell::default() }
+    }
+
+    /// Returns the distinct warnings since the last call.
+    pub(super) fn take_warnings(&self) -> BTreeSet<String> {
+        self.warnings.take()
+    }
+
+    /// Lists the selected databases. Fails if none has the measurement that `-measurement` names.
+    pub(super) fn databases(&self, options: &Options) -> Result<Vec<Database>> {
+        let names = match &options.database {
+            None => self.first_column("SHOW DATABASES")?,
+            Some(name) => vec![name.clone()],
+        };
+        let databases: Vec<_> =
+            names.into_iter().map(|name| self.database(name, options)).collect::<Result<_>>()?;
+        match &options.measurement {
+            Some(name) if databases.iter().all(|database| database.measurements.is_empty()) => {
+                Err(format!("measurement not found: {name}; SHOW MEASUREMENTS lists the names").into())
+            }
+            _ => Ok(databases),
+        }
+    }
+
+    fn database(&self, name: String, options: &Options) -> Result<Database> {
+        let quoted = quote_ident(&name);
+        let policies = self.rows(&format!("SHOW RETENTION POLICIES ON {quoted}"))?;
+        let policies = policies.iter().map(|row| Policy {
+            name: row.text(0),
+            duration: row.text(1),
+            shard_duration: row.text(2),
+            replication: row.text(3),
+            // Write limits may come before the last column. They would make an import reject the points.
+            is_default: row.text(row.0.len().saturating_sub(1)) == "true",
+        });
+        let mut measurements = self.first_column(&format!("SHOW MEASUREMENTS ON {quoted}"))?;
+        measurements.retain(|it| options.measurement.as_ref().is_none_or(|selected| it == selected));
+        for measurement in measurements.extract_if(.., |it| !is_selectable(it)) {
+            self.warnings.borrow_mut().insert(format!(
+                "{name}: no query can name the measurement {measurement:?}; use a backup to copy it"
+            ));
+        }
+        Ok(Database { name, policies: policies.collect(), measurements })
+    }
+
+    /// Runs a statement and passes each chunk of each series to `visit`. Fails unless the whole result
+    /// arrives. Chunked responses are exempt from `max-row-limit`.
+    pub(super) fn stream(
+        &self,
+        statement: &str,
+        chunk_rows: u64,
+        mut visit: impl FnMut(Series) -> Result,
+    ) -> Result {
+        let request = QueryRequest {
+            text: statement.to_owned(),
+            epoch: "ns".to_owned(),
+            chunked: true,
+            chunk_size: chunk_rows,
+            wants_stored_types: true,
+            ..QueryRequest::default()
+        };
+        let failed = |failure| request_error(failure).context(statement);
+        let responses = self.connection.query(&request).map_err(failed)?;
+        let (status, mut is_complete) = (responses.status(), false);
+        for response in responses {
+            let response = response.map_err(failed)?;
+            if let Some(error) = response.first_error() {
+                return Err(with_status(Error::from_query_result(error), status).context(statement));
+            }
+            for result in response.results {
+                is_complete = !result.partial && !result.series.last().is_some_and(|series| series.partial);
+                let warnings = result.messages.into_iter().filter(|message| message.level == "warning");
+                self.warnings.borrow_mut().extend(warnings.map(|message| message.text));
+                result.series.into_iter().try_for_each(&mut visit)?;
+            }
+        }
+        if is_complete {
+            Ok(())
+        } else {
+            Err(format!("{statement}: the server sent only part of the result").into())
+        }
+    }
+
+    /// Returns all rows of a statement's result.
+    pub(super) fn rows(&self, statement: &str) -> Result<Vec<Row>> {
+        retry_while_busy(|| {
+            let mut rows = Vec::new();
+            self.stream(statement, LISTING_CHUNK_ROWS, |series| {
+                rows.extend(series.values.into_iter().map(Row));
+                Ok(())
+            })?;
+            Ok(rows)
+        })
+    }
+
+    pub(super) fn first_column(&self, statement: &str) -> Result<Vec<String>> {
+        Ok(self.rows(statement)?.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// Like [`stream`](Self::stream), but with exact types and bytes. Errors do not quote the statement.
+    pub(super) fn stream_exact(
+        &self,
+        statement: &str,
+        chunk_rows: u64,
+        visitor: &mut impl RowVisitor,
+    ) -> Result {
+        let warnings = self.connection.query_rows(statement, chunk_rows, visitor).map_err(request_error)?;
+        self.warnings.borrow_mut().extend(warnings);
+        Ok(())
+    }
+
+    /// Like [`rows`](Self::rows), but with the exact bytes of names.
+    pub(super) fn list_exact(&self, statement: &str) -> Result<Vec<ListedRow>> {
+        retry_while_busy(|| {
+            let mut listing = Listing::default();
+            self.stream_exact(statement, LISTING_CHUNK_ROWS, &mut listing)
+                .map_err(|it| it.context(statement))?;
+            Ok(listing.rows)
+        })
+    }
+}
+
+/// Returns whether an identifier can hold a name.
+pub(super) fn is_selectable(name: &str) -> bool {
+    !name.contains(['\0', '\r'])
+}
+
+fn request_error(failure: RequestError) -> Error {
+    match failure {
+        RequestError::Rejected { status, .. } => with_status(failure.into(), status),
+        RequestError::NoNode(error) => Error::new(ErrorKind::Busy, error),
+        failure => failure.into(),
+    }
+}
+
+/// Marks an error as temporary if the status of its response says so.
+fn with_status(error: Error, status: u16) -> Error {
+    if matches!(status, 429 | 502..=504) { Error::new(ErrorKind::Busy, error) } else { error }
+}

@@ -1,0 +1,23 @@
+//! What a result does not say about its columns: which are tags and, in JSON, which are integers.
+
+use std::collections::HashMap;
+
+use crate::response::Series;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Schema {
+    /// Maps the name of each column that holds a tag to the tag's key.
+    pub tag_columns: HashMap<String, String>,
+    /// Maps each integer field to its line protocol suffix, `i` or `u`.
+    pub integer_suffixes: HashMap<String, char>,
+}
+
+/// Returns the schema of the named measurement.
+pub(crate) type SchemaSource = Box<dyn FnMut(&str) -> Schema>;
+
+impl Schema {
+    /// Returns the key of the tag in a column, unless the series is already grouped by that tag.
+    pub(super) fn tag_key(&self, series: &Series, column: &str) -> Option<&str> {
+        self.tag_columns.get(column).map(String::as_str).filter(|key| !series.tags.contains_key(*key))
+    }
+}
