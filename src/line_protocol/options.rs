@@ -46,7 +46,7 @@ impl Precision {
 
     /// Returns the length of one unit in nanoseconds.
     #[inline]
-    pub(crate) fn nanoseconds(self) -> i64 {
+    pub fn nanoseconds(self) -> i64 {
         match self {
             Self::Nanosecond | Self::Auto => 1,
             Self::Microsecond => 1_000,
@@ -59,7 +59,7 @@ impl Precision {
 
     /// Converts `units` to a nanosecond timestamp. Returns `None` if it is out of range.
     #[inline]
-    pub(crate) fn timestamp(self, units: i64) -> Option<i64> {
+    pub fn timestamp(self, units: i64) -> Option<i64> {
         let unit = if self == Self::Auto { Self::guess(units) } else { self };
         let timestamp = units.checked_mul(unit.nanoseconds())?;
         (TIME_MIN..=TIME_MAX).contains(&timestamp).then_some(timestamp)

@@ -106,7 +106,8 @@ fn lower_crates_use_only_the_listed_ones() {
     check("src/influxql", &["calendar", "pattern"]);
     check("src/line_protocol", &["model"]);
     check("src/client", &["trust"]);
-    check("src/shell", &["cli", "client", "influxql", "line-protocol", "trust"]);
+    check("src/csv", &["calendar", "line-protocol", "model"]);
+    check("src/shell", &["calendar", "cli", "client", "csv", "influxql", "line-protocol", "model", "trust"]);
 }
 
 #[test]

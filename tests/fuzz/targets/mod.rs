@@ -17,7 +17,7 @@ pub struct Target {
     pub inputs: u64,
 }
 
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     Target {
         name: "line_protocol",
         run: tidemark_line_protocol::fuzz,
@@ -25,6 +25,7 @@ pub const TARGETS: [Target; 15] = [
         inputs: 100_000,
     },
     Target { name: "influxql", run: texts::influxql, seeds: texts::influxql_seeds, inputs: 50_000 },
+    Target { name: "csv", run: texts::csv, seeds: texts::csv_seeds, inputs: 5_000 },
     Target { name: "http1", run: wire::http1, seeds: wire::http1_seeds, inputs: 100_000 },
     Target { name: "requests", run: requests::run, seeds: requests::seeds, inputs: 2_500 },
     Target { name: "batch", run: wire::batch, seeds: wire::batch_seeds, inputs: 1_000_000 },

@@ -1,5 +1,10 @@
 //! Fuzzes the text formats that clients send.
 
+use std::io::{BufRead, Cursor};
+
+use tidemark_csv::{Converter, Flags, Options, Outcome, Schema};
+use tidemark_line_protocol::{Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction};
+
 fn to_seeds(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
@@ -27,5 +32,45 @@ pub fn influxql_seeds() -> Vec<Vec<u8>> {
         "CREATE CONTINUOUS QUERY c ON d RESAMPLE EVERY 1m FOR 1h \
          BEGIN SELECT count(v) INTO :MEASUREMENT FROM m GROUP BY time(5m) END /* note */; \
          CREATE USER u WITH PASSWORD 'it''s' WITH ALL PRIVILEGES",
+    ])
+}
+
+/// A file that passes the check can be converted, and each of its points is valid line protocol.
+pub fn csv(bytes: &[u8]) {
+    struct Times(Vec<i64>);
+    impl Sink for Times {
+        fn point(&mut self, point: &Point<'_>) -> SinkAction {
+            self.0.push(point.timestamp);
+            SinkAction::Continue
+        }
+        fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
+    }
+    let open = || Box::new(Cursor::new(bytes.to_vec())) as Box<dyn BufRead>;
+    let options =
+        Options::parse(&Flags { zone: "Europe/Berlin", ..Flags::default() }).expect("invalid flags");
+    let Ok(plan) = tidemark_csv::check(&mut || Ok(open()), &options, &mut |_| Ok(Schema::default())) else {
+        return;
+    };
+    let mut converter = Converter::new(&plan, open());
+    while let Some(row) = converter.next().expect("a checked file is refused") {
+        if let Outcome::Point { line, time } = row.outcome {
+            let precision = Precision::Nanosecond;
+            let options =
+                tidemark_line_protocol::Options { precision, now: 0, unsigned: true, validate_keys: false };
+            let mut times = Times(Vec::new());
+            Parser::new(options, Scratch::default()).step(line, &mut times, usize::MAX);
+            times.0.dedup();
+            assert_eq!(times.0, [time], "{}", String::from_utf8_lossy(line));
+        }
+    }
+}
+
+pub fn csv_seeds() -> Vec<Vec<u8>> {
+    to_seeds(&[
+        "name,tags,time,v,s\nm,\"a=x\\,y,b=z\",1706140800000000000,1.5e3,\"a \"\"b\"\"\nc\"\n",
+        "name;host;time;v\r\nm;a;29.10.2023 01:00;1\r\nm;a;29.10.2023 02:00;2\r\nm;a;29.10.2023 02:00;3\r\n",
+        "#constant tag,dc,eu\n#group,false,false,false,false,true,true,true\n\
+         #datatype,string,long,dateTime:RFC3339,field,string,string,string\n\
+         ,result,table,_time,_value,_field,_measurement,t\n,,0,2024-01-25T00:00:00Z,1i,n,m,x\n",
     ])
 }

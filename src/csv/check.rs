@@ -1,0 +1,269 @@
+//! Reads the whole input, and makes a plan or refuses it.
+//!
+//! One pass usually suffices. A second is needed if a late row settles the format of the times, and more if
+//! the rows of a series are not in order.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use tidemark_model::FieldType;
+
+use crate::convert::storable;
+use crate::error::{Error, Example, Result, excerpt};
+use crate::local_time::{Instant, resolve};
+use crate::options::{Options, list_flag};
+use crate::order::Order;
+use crate::plan::Plan;
+use crate::records::{Dialect, Open, Text};
+use crate::row::{Role, Row, Table};
+use crate::tables::Tables;
+use crate::targets::{Binding, Catalog, Schema, Targets};
+use crate::time_detector::TimeDetector;
+use crate::time_format::Stamp;
+use crate::{cell, dialect, duplicates, types};
+
+/// The most causes that a refusal lists.
+const NEEDS_MAX: usize = 20;
+
+/// Returns the plan for the input, or [`Error::Refused`] with every flag that is known to be missing.
+pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) -> Result<Plan> {
+    let dialect = dialect::detect(open()?, options)?;
+    let mut schemas = Schemas { catalog, known: HashMap::new() };
+    let mut survey = Survey::new(options, dialect, TimeDetector::new(options));
+    survey.read(open, &mut schemas)?;
+    if std::mem::take(&mut survey.detector.has_changed) {
+        survey = Survey::new(options, dialect, survey.detector);
+        survey.read(open, &mut schemas)?;
+    }
+    let turns = survey.order.finish(survey.has_offsets);
+    let time_format = survey.detector.finish(&mut survey.needs);
+    types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
+    survey.check_named_columns();
+    if !survey.needs.is_empty() {
+        return Err(refusal(survey.needs));
+    }
+    let Survey { text, time_columns, zone, targets, order, rows, is_annotated, .. } = survey;
+    let time_columns = time_columns.unwrap_or_default();
+    let plan =
+        Plan { options: options.clone(), dialect, text, time_format, time_columns, zone, targets, turns };
+    if order.may_have_duplicates && !options.keep_last && !is_annotated {
+        duplicates::check(open, &plan, rows, duplicates::VALUES_MAX)?;
+    }
+    Ok(plan)
+}
+
+fn refusal(needs: Vec<String>) -> Error {
+    let mut distinct = Vec::new();
+    needs.into_iter().for_each(|need| add_need(&mut distinct, need));
+    Error::Refused(distinct)
+}
+
+fn add_need(needs: &mut Vec<String>, need: String) {
+    if needs.len() < NEEDS_MAX && !needs.contains(&need) {
+        needs.push(need);
+    }
+}
+
+struct Schemas<'a, 'b> {
+    catalog: &'a mut Catalog<'b>,
+    known: HashMap<String, Schema>,
+}
+
+impl Schemas<'_, '_> {
+    fn get(&mut self, measurement: &str) -> Result<&Schema> {
+        if !self.known.contains_key(measurement) {
+            // The name is empty while `-measurement` is missing.
+            let schema =
+                if measurement.is_empty() { Ok(Schema::default()) } else { (self.catalog)(measurement) };
+            self.known.insert(measurement.to_owned(), schema.map_err(Error::Catalog)?);
+        }
+        Ok(&self.known[measurement])
+    }
+}
+
+/// The evidence of one pass.
+struct Survey<'a> {
+    options: &'a Options,
+    dialect: Dialect,
+    needs: Vec<String>,
+    text: Text,
+    detector: TimeDetector,
+    targets: Targets,
+    order: Order,
+    rows: u64,
+    /// The columns that flags name, and that no table has had so far.
+    unseen_columns: Vec<&'a String>,
+    time_columns: Option<Vec<String>>,
+    zone: Option<String>,
+    is_annotated: bool,
+    has_offsets: bool,
+    /// The first measurement that `-measurement` replaces.
+    replaced: Option<String>,
+    /// True once `needs` has an entry about the zone, or about `replaced`.
+    has_zone_need: bool,
+    has_measurement_need: bool,
+    table: Option<Rc<Table>>,
+    binding: Binding,
+    joined_time: String,
+    series_key: Vec<u8>,
+}
+
+impl<'a> Survey<'a> {
+    fn new(options: &'a Options, dialect: Dialect, detector: TimeDetector) -> Self {
+        let titles =
+            format!("the header seems to be in line {}: add -skip {}", dialect.skip + 1, dialect.skip);
+        Self {
+            options,
+            dialect,
+            needs: Vec::from_iter((options.skip.is_none() && dialect.skip > 0).then_some(titles)),
+            text: Text::default(),
+            detector,
+            targets: Targets::default(),
+            order: Order::default(),
+            rows: 0,
+            unseen_columns: options.named_columns().collect(),
+            time_columns: None,
+            zone: None,
+            is_annotated: true,
+            has_offsets: false,
+            replaced: None,
+            has_zone_need: false,
+            has_measurement_need: false,
+            table: None,
+            binding: Binding::default(),
+            joined_time: String::new(),
+            series_key: Vec::new(),
+        }
+    }
+
+    fn read(&mut self, open: &mut Open<'_>, schemas: &mut Schemas<'_, '_>) -> Result {
+        let mut tables = Tables::new(open()?, self.dialect, self.options);
+        loop {
+            match tables.next().and_then(|row| row.map(|row| self.add_row(row, schemas)).transpose()) {
+                Ok(Some(())) => {}
+                Ok(None) => break,
+                Err(Error::Refused(causes)) => return Err(refusal([self.needs.clone(), causes].concat())),
+                Err(error) => return Err(error),
+            }
+        }
+        self.text = tables.records.text;
+        Ok(())
+    }
+
+    fn add_table(&mut self, table: &Rc<Table>) {
+        table.needs.iter().for_each(|need| add_need(&mut self.needs, need.clone()));
+        self.unseen_columns.retain(|name| table.columns.iter().all(|column| column.name != **name));
+        let names =
+            Vec::from_iter(table.time_columns.iter().map(|column| table.columns[*column].name.clone()));
+        if *self.time_columns.get_or_insert_with(|| names.clone()) != names {
+            self.time_columns = Some(Vec::new());
+        }
+        self.is_annotated &= table.is_annotated;
+        self.table = Some(Rc::clone(table));
+    }
+
+    /// Adds a row's evidence. A row without the right cells or a time, such as a footer, gives none.
+    fn add_row(&mut self, row: Row<'_>, schemas: &mut Schemas<'_, '_>) -> Result {
+        if self.table.as_ref().is_none_or(|table| !Rc::ptr_eq(table, row.table)) {
+            self.add_table(row.table);
+        }
+        if row.check().is_err() {
+            return Ok(());
+        }
+        let time = row.time(&mut self.joined_time);
+        let stamp = match &row.table.time_format {
+            Some(format) => format.read(time),
+            None => self.detector.read(time, row.record.first_line),
+        };
+        let Some(stamp) = stamp else { return Ok(()) };
+        self.rows += 1;
+        let (targets, options) = (&mut self.targets, self.options);
+        self.binding.update(row, |key| match targets.find(key) {
+            Some(position) => Ok(position),
+            None => targets.add(key, schemas.get(key.0)?, options),
+        })?;
+        self.add_cells(row);
+        self.check_measurement(row);
+        self.add_time(row, stamp)
+    }
+
+    fn add_cells(&mut self, row: Row<'_>) {
+        let mut are_tags_stated = row.table.is_annotated;
+        for (column, position) in self.binding.positions.iter().enumerate() {
+            let (target, text) = (&mut self.targets.all[*position], row.cell(column));
+            // Tidemark's own CSV has its tags before its fields.
+            are_tags_stated |= match row.table.columns[column].role {
+                Role::TagList => !text.is_empty(),
+                role => role == Role::LikelyTag,
+            };
+            target.are_tags_stated |= are_tags_stated;
+            let is_open = match target.role {
+                Role::Field(field_type) => {
+                    !matches!(field_type, Some(FieldType::String | FieldType::Boolean))
+                }
+                role => role == Role::LikelyTag,
+            };
+            if is_open && !cell::is_missing(text) {
+                target.observe(cell::shape(text, self.options.decimal_comma), text, row.record.first_line);
+            }
+        }
+    }
+
+    /// Checks that `-measurement` does not merge rows that the file tells apart.
+    fn check_measurement(&mut self, row: Row<'_>) {
+        let Some(column) = row.table.measurement_column.filter(|_| row.table.measurement.is_some()) else {
+            return;
+        };
+        let name = row.text(column);
+        let first = self.replaced.get_or_insert_with(|| name.to_owned());
+        if first != name && !std::mem::replace(&mut self.has_measurement_need, true) {
+            self.needs.push(format!(
+                "-measurement would merge {} and {}: omit it, or keep them apart with {}",
+                excerpt(first),
+                Example::new(row.record.first_line, name),
+                list_flag("tags", [&row.table.columns[column].name])
+            ));
+        }
+    }
+
+    fn add_time(&mut self, row: Row<'_>, stamp: Stamp) -> Result {
+        let (line, zone) = (row.record.first_line, row.table.zone.as_ref());
+        if matches!(stamp, Stamp::Utc(_)) {
+            self.has_offsets = true;
+        } else if self.zone.is_none() {
+            self.zone = zone.map(|zone| zone.name.clone());
+        }
+        let (time, change) = match resolve(stamp, zone) {
+            Some(Instant::Unique(time)) => (time, None),
+            Some(Instant::Repeated { first, change, .. }) => (first, Some(change)),
+            _ if std::mem::replace(&mut self.has_zone_need, true) => return Ok(()),
+            _ => {
+                let time = Example::new(line, row.time(&mut self.joined_time));
+                self.needs.push(match zone {
+                    None => format!("the time {time} has no offset: add -zone, such as Europe/Berlin or UTC"),
+                    Some(zone) => format!(
+                        "the time {time} does not exist in {}, whose clocks skip it: if the source ignores \
+                         summer time, give its offset, as in -zone +01:00",
+                        zone.name
+                    ),
+                });
+                return Ok(());
+            }
+        };
+        match (self.binding.put_series(row, &self.targets, &mut self.series_key), storable(time)) {
+            (Ok(series), Some(time)) => self.order.add(series, time, change, line),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the flags name no unknown column. A rejects file may lack some tables of its source.
+    fn check_named_columns(&mut self) {
+        let Some(table) = self.table.as_ref().filter(|_| !self.text.is_rejects) else { return };
+        for name in &self.unseen_columns {
+            if self.targets.all.iter().all(|target| target.name != **name) {
+                let columns = Vec::from_iter(table.columns.iter().take(50).map(|it| excerpt(&it.name)));
+                self.needs.push(format!("there is no column {name:?}, only {}", columns.join(", ")));
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Sorts records into annotations, headers and rows.
+//!
+//! A plain file has one table. Annotations start another, and so do the headers of Flux and of Tidemark.
+
+use std::io::BufRead;
+use std::rc::Rc;
+
+use crate::annotations::Annotations;
+use crate::error::{Error, Result};
+use crate::header::{Header, is_flux, own_time_column};
+use crate::options::Options;
+use crate::records::{Dialect, Record, Records, split_annotation};
+use crate::row::{Row, Table};
+
+pub(crate) struct Tables<'a> {
+    pub records: Records<'a>,
+    options: &'a Options,
+    is_annotated: bool,
+    annotations: Annotations,
+    header: Option<Record>,
+    /// The table of `header`, once it has a row.
+    table: Option<Rc<Table>>,
+}
+
+impl<'a> Tables<'a> {
+    pub(crate) fn new(input: Box<dyn BufRead + 'a>, dialect: Dialect, options: &'a Options) -> Self {
+        let (records, annotations) = (Records::new(input, dialect), Annotations::default());
+        Self { records, options, is_annotated: dialect.is_annotated, annotations, header: None, table: None }
+    }
+
+    pub(crate) fn next(&mut self) -> Result<Option<Row<'_>>> {
+        while self.records.next()? {
+            let record = &self.records.record;
+            if let Some((name, first)) = split_annotation(record.get(0)).filter(|_| self.is_annotated) {
+                if self.header.take().is_some() {
+                    self.annotations.restart();
+                }
+                self.annotations.add(name, first, record)?;
+            } else if is_query_error(record, self.header.as_ref()) {
+                return Err(Error::refusal(format!(
+                    "the file is incomplete, because line {} reports that its query failed: export it again",
+                    record.first_line
+                )));
+            } else if let Some(header) = self.header.as_ref().filter(|header| !is_header(record, header)) {
+                if self.table.is_none() {
+                    let (annotations, options, text) = (&self.annotations, self.options, &self.records.text);
+                    let header = Header { record: header, annotations, first_row: record, options, text };
+                    self.table = Some(Rc::new(header.table()?));
+                }
+                return Ok(self.table.as_ref().map(|table| Row { record: &self.records.record, table }));
+            } else if self.header.as_ref().is_none_or(|header| !header.cells().eq(record.cells())) {
+                (self.header, self.table) = (Some(record.clone()), None);
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether a record repeats or replaces the current header.
+fn is_header(record: &Record, current: &Record) -> bool {
+    let lacks_time =
+        |column| !record.get(column).starts_with(|char: char| char.is_ascii_digit() || char == '-');
+    record.cells().eq(current.cells())
+        || is_flux(record) && is_flux(current)
+        || own_time_column(record).is_some() && own_time_column(current).is_some_and(lacks_time)
+}
+
+/// Returns whether a record starts the table by which Flux or Tidemark report an error.
+fn is_query_error(record: &Record, current: Option<&Record>) -> bool {
+    let start = usize::from(record.get(0).is_empty());
+    record.get(start) == "error"
+        && match record.filled_len() - start {
+            1 => current.is_none_or(|header| own_time_column(header).is_some()),
+            2 => record.get(start + 1) == "reference" && current.is_none_or(is_flux),
+            _ => false,
+        }
+}

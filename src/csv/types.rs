@@ -1,0 +1,125 @@
+//! Decides the types and the decimal mark from the cells of the whole file.
+//!
+//! A new field is a float if all its cells are numbers, a boolean if all are booleans, and a string if none
+//! is a number. Anything else needs `-types`, so that a type never depends on how many cells agree.
+
+use tidemark_model::FieldType;
+
+use crate::cell::Shape::{self, *};
+use crate::cell::check_key;
+use crate::error::{Example, excerpt};
+use crate::options::{Options, list_flag};
+use crate::row::Role;
+use crate::targets::{Origin, Target};
+
+const NUMBERS: [Shape; 7] = [Whole, Long, Padded, Point, Comma, PointOrGroup, CommaOrGroup];
+
+/// Gives every field a type, and adds to `needs` what the cells leave open.
+pub(crate) fn decide(targets: &mut [Target], options: &Options, separator: u8, needs: &mut Vec<String>) {
+    for target in targets.iter_mut() {
+        needs.extend(infer(target).or_else(|| check(target)));
+    }
+    needs.extend(check_tags(targets, options));
+    needs.extend(check_decimal_mark(targets, options, separator));
+}
+
+fn types_flag(target: &Target, name: &str) -> String {
+    list_flag("types", [format!("{}={name}", target.name)])
+}
+
+fn infer(target: &mut Target) -> Option<String> {
+    if target.role != Role::Field(None) {
+        return None;
+    }
+    let field_type = match target.example(&NUMBERS) {
+        None if target.example(&[Text]).is_some() => FieldType::String,
+        None if target.example(&[Boolean]).is_some() => FieldType::Boolean,
+        _ => FieldType::Float,
+    };
+    target.role = Role::Field(Some(field_type));
+    let (cause, one, other) = if let [one, other, ..] = target.existing_types[..] {
+        ("has several types on the server".to_owned(), one.name(), other.name())
+    } else if let Some((number, text)) = target.example(&NUMBERS).zip(target.example(&[Text, Boolean])) {
+        (format!("has both numbers ({number}) and text ({text})"), "float", "string")
+    } else if let Some(number) = target.example(&[Long]) {
+        (format!("has a number that a float would change ({number})"), "integer", "string")
+    } else {
+        (format!("has leading zeros ({})", target.example(&[Padded])?), "float", "string")
+    };
+    let (name, one, other) = (excerpt(&target.name), types_flag(target, one), types_flag(target, other));
+    Some(format!("column {name} {cause}: add {one} or {other}"))
+}
+
+fn check(target: &Target) -> Option<String> {
+    let name = || excerpt(&target.name);
+    match (target.role, check_key(&target.name), target.existing_types.first()) {
+        (Role::Tag | Role::LikelyTag | Role::Field(_) | Role::Literal, Err(mismatch), _) => Some(format!(
+            "the name of column {} {}: rename it, or add {}",
+            name(),
+            mismatch.0,
+            types_flag(target, "ignore")
+        )),
+        (Role::Field(Some(given)), _, Some(existing))
+            if target.origin == Origin::Flag && !target.existing_types.contains(&given) =>
+        {
+            let (given, existing) = (given.name(), existing.name());
+            Some(format!("-types says {given} for column {}, but the existing field is {existing}", name()))
+        }
+        _ => None,
+    }
+}
+
+/// Asks for `-tags` if a column could be either a tag or a field. A tag that is stored as a field would merge
+/// series, and only a new import could separate them.
+fn check_tags(targets: &[Target], options: &Options) -> Option<String> {
+    let unclear = |target: &'_ Target| match (target.role, target.origin) {
+        (Role::LikelyTag, _) if target.example(&[Text, Boolean]).is_none() => {
+            target.example(&NUMBERS).cloned()
+        }
+        (Role::Field(Some(FieldType::String)), Origin::Cells) if !target.are_tags_stated => {
+            target.example(&[Text]).cloned()
+        }
+        _ => None,
+    };
+    let (first, example) = targets.iter().find_map(|target| Some((target, unclear(target)?)))?;
+    let candidates = targets.iter().filter(|it| it.role == Role::LikelyTag || unclear(it).is_some());
+    let mut names = Vec::from_iter(candidates.map(|target| &target.name));
+    names.sort_unstable();
+    names.dedup();
+    options.tags.is_none().then(|| {
+        format!(
+            "column {} ({example}) can be a tag or a field: list the tags, as in {}, or add -tags '' \
+             for none",
+            excerpt(&first.name),
+            list_flag("tags", names)
+        )
+    })
+}
+
+fn check_decimal_mark(targets: &[Target], options: &Options, separator: u8) -> Option<String> {
+    let find = |shape: Shape, is_open: fn(Origin) -> bool| -> Option<(&Target, &Example)> {
+        let is_numeric = |role| {
+            matches!(role, Role::Field(Some(FieldType::Float | FieldType::Integer | FieldType::Unsigned)))
+        };
+        let mut numeric = targets.iter().filter(|target| is_numeric(target.role) && is_open(target.origin));
+        numeric.find_map(|target| Some((target, target.example(&[shape])?)))
+    };
+    let point = find(Point, |_| true);
+    if options.decimal_comma {
+        return point.map(|(_, number)| format!("{number} has a decimal point: omit -decimal-comma"));
+    }
+    if let (None, Some((_, number))) = (point, find(Comma, |_| true)) {
+        return Some(format!("{number} has a decimal comma: add -decimal-comma"));
+    }
+    // Spreadsheets that write decimal commas do not separate cells by commas.
+    let may_group = point.is_none() && separator != b',';
+    let (target, number) = find(CommaOrGroup, |origin| origin != Origin::Flag).or_else(|| {
+        find(PointOrGroup, |origin| matches!(origin, Origin::Server | Origin::Cells)).filter(|_| may_group)
+    })?;
+    let Role::Field(Some(field_type)) = target.role else { return None };
+    Some(format!(
+        "the decimal mark of {number} is not certain: add -decimal-comma if it is a comma, or {} if it is a \
+         point",
+        types_flag(target, field_type.name())
+    ))
+}
