@@ -60,7 +60,8 @@ pub struct Flags {
     /// Output format. Default: `table` on a terminal, otherwise `column`.
     #[arg(long, value_name = "column|csv|json|ndjson|line|table|vertical|markdown", default_value = "")]
     pub format: String,
-    /// Timestamp format. Default: `rfc3339` on a terminal, otherwise `ns`.
+    /// Timestamp format. Default: `rfc3339` on a terminal, otherwise `ns`. With `-import`, the unit of the
+    /// file's timestamps, which can also be `us` or `auto`.
     #[arg(long, value_name = "rfc3339|h|m|s|ms|u|ns", default_value = "")]
     pub precision: String,
     /// Indent the output of the `json` format.
@@ -72,12 +73,15 @@ pub struct Flags {
     /// Read data from this node only. 0 selects no particular node.
     #[arg(long, value_name = "ID", default_value = "0")]
     pub node: i64,
-    /// Import the export file at `-path`.
+    /// Import the export, line protocol or, with `-format csv`, the CSV file at `-path`.
     #[arg(long)]
     pub import: bool,
     /// Import into this database instead of the one that the file names.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub newdb: String,
+    /// Import into this retention policy. A file that names another is refused.
+    #[arg(long, value_name = "POLICY", default_value = "")]
+    pub rp: String,
     /// Export all databases, or only `-database`, in the format that `-import` reads. Writes to `-path`, or
     /// to standard output.
     #[arg(long)]
@@ -100,6 +104,36 @@ pub struct Flags {
     /// Import lines that are not valid UTF-8 unchanged.
     #[arg(long)]
     pub raw: bool,
+    /// with -import or -export, the measurement
+    #[arg(long, value_name = "NAME", default_value = "")]
+    pub measurement: String,
+    /// The CSV columns that are tags. Use `-tags ''` for none.
+    #[arg(long, value_name = "A,B")]
+    pub tags: Option<String>,
+    /// The CSV column with the time, or those with the date and the time of day.
+    #[arg(long, value_name = "COLUMN[,COLUMN]", default_value = "")]
+    pub time: String,
+    /// Format of the times in a CSV file, such as `%d.%m.%Y %H:%M`.
+    #[arg(long, value_name = "FORMAT", default_value = "")]
+    pub time_format: String,
+    /// Zone of CSV times without an offset, such as `Europe/Berlin`, `UTC` or `+01:00`.
+    #[arg(long, value_name = "ZONE", default_value = "")]
+    pub zone: String,
+    /// Skip this many lines before the header of a CSV file.
+    #[arg(long, value_name = "LINES")]
+    pub skip: Option<u64>,
+    /// The numbers in a CSV file have a decimal comma, as in `1.234,5`.
+    #[arg(long)]
+    pub decimal_comma: bool,
+    /// Types of CSV columns: `float`, `integer`, `unsigned`, `boolean`, `string` or `ignore`.
+    #[arg(long, value_name = "A=TYPE,B=TYPE", default_value = "")]
+    pub types: String,
+    /// Of CSV rows with the same series and time, keep the last values instead of refusing the file.
+    #[arg(long)]
+    pub keep_last: bool,
+    /// Check a CSV file and show what would be imported, but write nothing.
+    #[arg(long)]
+    pub dry_run: bool,
     /// Print the version and exit.
     #[arg(long)]
     pub version: bool,

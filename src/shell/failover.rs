@@ -99,7 +99,7 @@ impl Connection {
     }
 
     /// Probes a single node. InfluxDB lacks the route, and counts as ready.
-    fn probe(&self) -> Result<Health, RequestError> {
+    pub(crate) fn probe(&self) -> Result<Health, RequestError> {
         let mut response = self.send("GET", "ready", &[], None, Some(PROBE_TIMEOUT))?;
         // Reading the body makes the socket reusable.
         let _ = response.body_mut().read_to_vec();

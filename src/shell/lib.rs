@@ -110,6 +110,7 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     if !flags.newdb.is_empty() && (!flags.import || !flags.execute.is_empty()) {
         return fail("-newdb applies only to -import".to_owned());
     }
+    import::check_flags(&flags).map_err(ShellError::Statement)?;
     let has_terminal = io::stdin().is_terminal();
     if flags.prompts_for_password() && !has_terminal {
         return fail("unable to prompt for a password with no TTY".to_owned());
@@ -128,7 +129,8 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     }
     let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import && !flags.export;
     let mut session = Session::start(&flags, is_interactive).map_err(ShellError::Statement)?;
-    if !flags.precision.is_empty() {
+    // An import has more precisions than the prompt, and stops at an unknown one.
+    if !flags.precision.is_empty() && (!flags.import || !flags.execute.is_empty()) {
         commands::set_precision(&mut session, &flags.precision.to_lowercase())?;
     }
     match format::Format::from_name(&flags.format.to_lowercase()) {

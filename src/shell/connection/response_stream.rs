@@ -75,6 +75,10 @@ impl ResponseStream {
         }
     }
 
+    pub(crate) fn status(&self) -> u16 {
+        self.status
+    }
+
     /// Returns whether the body is JSON. Any other body, such as a proxy's error page, is yielded as an error
     /// document.
     pub(crate) fn is_json(&self) -> bool {

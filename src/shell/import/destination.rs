@@ -2,7 +2,7 @@
 //!
 //! With `-newdb`, a file may name only one database, whose name is replaced. With `-database` alone, it may
 //! create things in other databases, but not write points, drop or alter there. Without either, the file
-//! decides.
+//! decides. With `-rp`, a file may name no other retention policy for its points.
 
 use std::collections::HashSet;
 
@@ -24,6 +24,7 @@ pub(crate) struct Destination {
     /// The flags, which are empty if absent.
     database: String,
     newdb: String,
+    rp: String,
     /// The first database that the file has named.
     named: Option<String>,
     /// The databases that the file creates, or creates policies in.
@@ -32,12 +33,37 @@ pub(crate) struct Destination {
 
 impl Destination {
     pub(crate) fn new(flags: &Flags) -> Self {
-        Self { database: flags.database.clone(), newdb: flags.newdb.clone(), ..Self::default() }
+        Self {
+            database: flags.database.clone(),
+            newdb: flags.newdb.clone(),
+            rp: flags.rp.clone(),
+            ..Self::default()
+        }
     }
 
     /// Returns the database that the user has named, or an empty string.
     pub(crate) fn name(&self) -> &str {
         if self.newdb.is_empty() { &self.database } else { &self.newdb }
+    }
+
+    pub(crate) fn rp(&self) -> &str {
+        &self.rp
+    }
+
+    /// Returns whether a file can contradict the flags.
+    pub(crate) fn is_restricted(&self) -> bool {
+        !self.name().is_empty() || !self.rp.is_empty()
+    }
+
+    /// Returns the retention policy to use where the file has `name`.
+    pub(crate) fn policy(&self, name: &str) -> Result<String> {
+        match (name, self.rp.as_str()) {
+            (policy, "") | ("", policy) => Ok(policy.to_owned()),
+            (name, rp) if name == rp => Ok(name.to_owned()),
+            (name, rp) => {
+                Err(format!("names the retention policy {name:?}, but -rp is {rp:?}: omit -rp").into())
+            }
+        }
     }
 
     /// Returns whether an interrupted import had this destination.
@@ -54,6 +80,7 @@ impl Destination {
         while let Ok(Some(_)) = lines.next(&mut line) {
             let checked = match section.read(&line) {
                 Content::Heading(Heading::Database(name)) => self.database(&name).map(drop),
+                Content::Heading(Heading::Policy(name)) => self.policy(&name).map(drop),
                 Content::Statements => self.statements(&String::from_utf8_lossy(&line)).map(drop),
                 Content::Unknown => break,
                 Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),

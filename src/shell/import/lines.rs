@@ -185,17 +185,17 @@ pub(crate) fn is_point(line: &[u8]) -> bool {
 /// message does not quote the line, which may contain a password.
 pub(crate) fn explain_unknown_format(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
-    let format = match text.trim_start() {
-        text if text.starts_with(['{', '[']) => Some("JSON"),
-        text if !text.contains('=') && text.contains([',', ';', '\t']) => Some("CSV"),
-        _ => None,
+    let hint = match text.trim_start() {
+        text if text.starts_with(['{', '[']) => " If the file is JSON, convert it to line protocol first.",
+        text if !text.contains('=') && text.contains([',', ';', '\t']) => {
+            " If the file is CSV, add -format csv."
+        }
+        _ => "",
     };
-    let hint = format.map(|format| format!(" If the file is {format}, convert it to line protocol first."));
     format!(
-        "is neither line protocol ({}) nor an InfluxQL statement ({}); nothing was imported.{}",
+        "is neither line protocol ({}) nor an InfluxQL statement ({}); nothing was imported.{hint}",
         check_point(line, Precision::Nanosecond).err().map(|error| error.to_string()).unwrap_or_default(),
         parse_query(&text, &Parameters::new()).err().map(|error| error.to_string()).unwrap_or_default(),
-        hint.unwrap_or_default()
     )
 }
 

@@ -1,9 +1,12 @@
 //! The `-rejects` file. Each rejected line follows a comment with the reason, so the file can be fixed and
 //! imported again. Lines that may have been stored are commented out, so that they are not written twice.
+//! The rejects of a CSV file are CSV, in which each row also follows the header of its table.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
+use std::rc::Rc;
 
+use super::batch::Row;
 use crate::connection::WriteTarget;
 use crate::export::write_context;
 use crate::output_file::{OutputFile, OutputKind};
@@ -15,6 +18,10 @@ pub(crate) struct Rejects {
     file: BufWriter<OutputFile>,
     /// The database and retention policy of the last line written.
     context: Option<(String, String)>,
+    /// What precedes the first CSV row, until it is written.
+    pub heading: String,
+    /// The preamble of the last CSV row written.
+    preamble: Rc<str>,
 }
 
 impl Rejects {
@@ -25,7 +32,12 @@ impl Rejects {
             true => OutputKind::Rejects.append(path)?,
             false => OutputKind::Rejects.replace(path, !input.is_file())?,
         };
-        Ok(Self { file: BufWriter::new(file), context: None })
+        Ok(Self {
+            file: BufWriter::new(file),
+            context: None,
+            heading: String::new(),
+            preamble: Rc::default(),
+        })
     }
 
     pub(crate) fn add(&mut self, target: &WriteTarget, line: &[u8], reason: &str) -> io::Result<()> {
@@ -35,6 +47,32 @@ impl Rejects {
             write_context(&mut self.file, &context.0, &context.1)?;
             self.context = Some(context);
         }
+        self.write(line, reason)
+    }
+
+    pub(crate) fn add_row(&mut self, row: &Row, reason: &str) -> io::Result<()> {
+        self.start_table(row)?;
+        self.write(row.text.as_bytes(), reason)
+    }
+
+    /// Like [`add_unconfirmed`](Self::add_unconfirmed), for CSV.
+    pub(crate) fn add_unconfirmed_rows(&mut self, rows: &[Row], reason: &str) -> io::Result<()> {
+        rows.chunk_by(|one, next| one.preamble == next.preamble).try_for_each(|rows| {
+            self.start_table(&rows[0])?;
+            let text = String::from_iter(rows.iter().map(|row| row.text.as_str()));
+            self.write(&comment_out(text.as_bytes()), reason)
+        })
+    }
+
+    fn start_table(&mut self, row: &Row) -> io::Result<()> {
+        if self.preamble != row.preamble {
+            write!(self.file, "{}{}", std::mem::take(&mut self.heading), row.preamble)?;
+            self.preamble = Rc::clone(&row.preamble);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, line: &[u8], reason: &str) -> io::Result<()> {
         for reason in reason.split(['\n', '\r']) {
             writeln!(self.file, "# error: {reason}")?;
         }
@@ -53,14 +91,17 @@ impl Rejects {
         lines: &[u8],
         reason: &str,
     ) -> io::Result<()> {
-        let lines = lines.split_inclusive(|byte| *byte == b'\n');
-        let comments: Vec<&[u8]> = lines.flat_map(|line| [UNCONFIRMED_PREFIX.as_bytes(), line]).collect();
-        self.add(target, &comments.concat(), reason)
+        self.add(target, &comment_out(lines), reason)
     }
 
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
+}
+
+fn comment_out(lines: &[u8]) -> Vec<u8> {
+    let lines = lines.split_inclusive(|byte| *byte == b'\n');
+    Vec::from_iter(lines.flat_map(|line| [UNCONFIRMED_PREFIX.as_bytes(), line])).concat()
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::Result;
+use super::times::TimeSpan;
+use crate::error::{Error, Result};
 
 /// The size and modification time of the input file. An import resumes only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -41,6 +42,15 @@ pub(crate) struct Position {
     /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.
     #[serde(default)]
     pub newdb: String,
+    /// The `-rp` flag, for the same reason.
+    #[serde(default)]
+    pub rp: String,
+    /// For CSV, the digest of the plan by which its rows are converted.
+    #[serde(default)]
+    pub plan: Option<u64>,
+    /// The times of the stored points.
+    #[serde(default)]
+    pub times: Option<TimeSpan>,
     /// The precision of the timestamps. Releases up to 0.2.0 do not save it.
     #[serde(default)]
     pub precision: Option<String>,
@@ -79,6 +89,11 @@ pub(crate) fn path_for(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".resume");
     PathBuf::from(name)
+}
+
+/// Returns the error for flags that differ from those with which the import of `input` began.
+pub(crate) fn mismatch(input: &Path, what: &str) -> Error {
+    format!("the interrupted import had {what}, or delete {} to start over", path_for(input).display()).into()
 }
 
 /// Loads the saved position, or returns the start of the input if none is saved.

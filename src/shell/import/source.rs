@@ -83,6 +83,14 @@ impl Source {
         self.bytes_read.load(Ordering::Relaxed)
     }
 
+    /// Returns the decoded text.
+    pub(crate) fn into_reader(self) -> Box<dyn BufRead> {
+        match self.reader {
+            Reader::Plain(file) => Box::new(file),
+            Reader::Other(reader) => reader,
+        }
+    }
+
     /// Skips to `offset` in the decoded text.
     pub(crate) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         match &mut self.reader {

@@ -108,16 +108,19 @@ impl StatementRunner {
         )))
     }
 
-    /// Creates a database unless it exists.
+    /// Creates a database unless it exists. Its retention policy is named `policy`, unless that is empty.
     pub(crate) fn create_missing(
         &mut self,
         connection: &Connection,
         database: &str,
+        policy: &str,
     ) -> Result<Outcome, RequestError> {
         if is_database_visible(connection, database)? {
             return Ok(Outcome::Succeeded);
         }
-        self.run(connection, &format!("CREATE DATABASE {}", quote_ident(database)))
+        let with =
+            if policy.is_empty() { String::new() } else { format!(" WITH NAME {}", quote_ident(policy)) };
+        self.run(connection, &format!("CREATE DATABASE {}{with}", quote_ident(database)))
     }
 
     /// Returns the policies that a database had before the import. They are listed only once, because a later
@@ -219,7 +222,10 @@ fn first_column(response: &QueryResponse) -> Vec<String> {
 
 /// Returns the retention policy names of a database, or none if the database does not exist. The inner error
 /// means that the server rejected the statement, and the outer error that the request failed.
-fn list_policies(connection: &Connection, database: &str) -> Result<Result<Vec<String>>, RequestError> {
+pub(crate) fn list_policies(
+    connection: &Connection,
+    database: &str,
+) -> Result<Result<Vec<String>>, RequestError> {
     Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
         Ok(response) => Ok(first_column(&response)),
         Err(error) if error.kind() == ErrorKind::DatabaseNotFound => Ok(Vec::new()),

@@ -9,5 +9,6 @@ pub mod reruns;
 pub mod shell;
 mod shell_delete;
 mod shell_import;
+mod shell_import_csv;
 mod tool_clock;
 mod tool_connections;
