@@ -18,7 +18,7 @@ pub struct Target {
     pub inputs: u64,
 }
 
-pub const TARGETS: [Target; 16] = [
+pub const TARGETS: [Target; 18] = [
     Target {
         name: "line_protocol",
         run: tidemark_line_protocol::fuzz,
@@ -26,6 +26,7 @@ pub const TARGETS: [Target; 16] = [
         inputs: 100_000,
     },
     Target { name: "influxql", run: texts::influxql, seeds: texts::influxql_seeds, inputs: 50_000 },
+    Target { name: "csv", run: texts::csv, seeds: texts::csv_seeds, inputs: 5_000 },
     Target { name: "http1", run: wire::http1, seeds: wire::http1_seeds, inputs: 100_000 },
     Target { name: "requests", run: requests::run, seeds: requests::seeds, inputs: 2_500 },
     Target {

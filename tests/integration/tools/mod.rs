@@ -9,6 +9,7 @@ pub mod reruns;
 pub mod shell;
 mod shell_delete;
 mod shell_import;
+mod shell_import_csv;
 mod shell_types;
 mod tool_clock;
 mod tool_connections;
