@@ -105,7 +105,7 @@ fn deleted_queue_is_reported_and_later_writes_are_forwarded() {
     wait_until("the loss is logged", || {
         edge::write(&node, "m v=3 3");
         written += 1;
-        node.log().contains("the queue's directory was deleted")
+        node.log().contains("the queue was deleted")
     });
     edge::write(&node, "m v=4 4");
     restart_with(&mut node, "");

@@ -301,6 +301,15 @@ impl<D: Disk> Journal<D> {
         segments.map(|segment| (segment.id.first_sequence, segment.used_bytes)).collect()
     }
 
+    /// Returns whether the file that is appended to still has its name, or `None` if there is no such file.
+    /// Appends to a file that someone has deleted succeed, but are lost. This syncs the directory.
+    pub async fn is_active_file_listed(&self) -> Result<Option<bool>> {
+        let _guard = self.write_lock.lock().await;
+        let name = self.state.borrow().active.as_ref().map(|active| active.segment.name());
+        let Some(name) = name else { return Ok(None) };
+        Ok(Some(self.disk.list(&self.dir).await?.iter().any(|entry| entry.name == name)))
+    }
+
     pub(crate) fn spare_count(&self) -> usize {
         self.state.borrow().spares.len()
     }

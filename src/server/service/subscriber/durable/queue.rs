@@ -9,7 +9,7 @@
 //! 2. A point leaves only if the sender advances past it, the size limit pushes it out, or its record is
 //!    corrupt or deleted. The [`Ledger`] counts each case.
 //! 3. A sender that keeps up reads nothing from disk.
-//! 4. If someone deletes the directory, the backlog is dropped, and the queue continues in a new journal.
+//! 4. If someone deletes the files, the backlog is dropped, and the queue continues in a new journal.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,7 +29,7 @@ use super::resources::Resources;
 use super::saved_state::{SavedState, State};
 use crate::cores::outbox::{Chunk, DestinationStatus};
 
-/// How often a queue in use checks that its directory exists. Appends to a deleted file succeed, so this
+/// How often a queue in use checks that its last file exists. Appends to a deleted file succeed, so this
 /// bounds the writes that are lost after a deletion. Each check costs a sync.
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 
@@ -50,9 +50,9 @@ pub(super) struct Queue<D: Disk> {
     journal: RefCell<Rc<Journal<D>>>,
     /// Held during an append, and while the journal is checked or replaced.
     append_lock: LocalMutex,
-    /// The monotonic time at which the directory is checked again.
+    /// The monotonic time at which the last file is checked again.
     next_check_ns: Cell<u64>,
-    /// Set from when the directory is found missing until the journal is replaced.
+    /// Set from when that file is found missing until the journal is replaced.
     is_deleted: Cell<bool>,
     saved_state: SavedState<D>,
     ledger: RefCell<Ledger>,
@@ -282,16 +282,21 @@ impl<D: Disk> Queue<D> {
         self.is_deleted.get() || self.resources().runtime.monotonic_ns() >= self.next_check_ns.get()
     }
 
-    /// Drops the backlog and starts a new journal if the directory is gone, and returns whether it was.
+    /// Drops the backlog and starts a new journal if its last file is gone, and returns whether it was.
     /// Requires `append_lock`. After an error or a cancellation, the next call continues.
     async fn restart_if_deleted(&self) -> Result<bool> {
         if !self.is_deleted.get() {
             self.next_check_ns.set(self.resources().runtime.monotonic_ns() + CHECK_INTERVAL_NS);
+            let exists = match self.journal().is_active_file_listed().await.transpose() {
+                Some(is_listed) => is_listed,
+                None => self.files.exists().await,
+            };
             // A failed listing is no evidence of a deletion.
-            if self.files.exists().await.unwrap_or(true) {
+            if exists.unwrap_or(true) {
                 return Ok(false);
             }
             self.is_deleted.set(true);
+            self.saved_state.reopen_at_next_save();
             self.drop_deleted_backlog(DropCause::Deletion);
         }
         // Closing may fail, but must come first, or it could add a segment to the new directory.

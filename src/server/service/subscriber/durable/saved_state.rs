@@ -2,7 +2,8 @@
 //!
 //! An outdated state only makes the sender repeat points, so a failure to save it stops nothing.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 
 use tidemark_engine::data::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::disk::Disk;
@@ -34,8 +35,10 @@ pub(super) struct State {
 binary_struct!(State { end, position, sent, dropped, rejected, is_closed, opened_at_index });
 
 pub(super) struct SavedState<D: Disk> {
+    disk: D,
     dir: String,
-    journal: Journal<D>,
+    journal: RefCell<Rc<Journal<D>>>,
+    needs_reopening: Cell<bool>,
     saved: Cell<Option<State>>,
     is_failing: Cell<bool>,
 }
@@ -54,12 +57,20 @@ impl<D: Disk> SavedState<D> {
             Ok(())
         };
         let options = JournalOptions::without_preallocation();
-        let (journal, report) = Journal::open(disk, &dir, options, on_record).await?;
+        let (journal, report) = Journal::open(disk.clone(), &dir, options, on_record).await?;
         if let Some(corruption) = report.corruptions.first() {
             let (file, offset) = (&corruption.file, corruption.offset);
             tracing::warn!(file, offset, "a subscription's state is corrupt; it may repeat points");
         }
-        Ok(Self { dir, journal, saved: Cell::new(saved), is_failing: Cell::new(false) })
+        let (journal, needs_reopening) = (RefCell::new(Rc::new(journal)), Cell::new(false));
+        Ok(Self {
+            disk,
+            dir,
+            journal,
+            needs_reopening,
+            saved: Cell::new(saved),
+            is_failing: Cell::new(false),
+        })
     }
 
     /// Returns the last state that is on disk.
@@ -69,15 +80,10 @@ impl<D: Disk> SavedState<D> {
 
     /// Saves `state` if it is new. Logs the first of consecutive failures.
     pub(super) async fn save(&self, state: State) {
-        if self.get() == Some(state) {
+        if self.get() == Some(state) && !self.needs_reopening.get() {
             return;
         }
-        let mut body = vec![VERSION];
-        state.put(&mut body);
-        let result = match self.journal.live_bytes() < JOURNAL_BYTES_MAX {
-            true => self.journal.append(&body).await.map(drop),
-            false => self.journal.rewrite(&[&body]).await,
-        };
+        let result = self.write(state).await;
         match (self.is_failing.replace(result.is_err()), result) {
             (_, Ok(())) => self.saved.set(Some(state)),
             (true, Err(_)) => {}
@@ -89,7 +95,33 @@ impl<D: Disk> SavedState<D> {
         }
     }
 
+    /// Call this if the files may have been deleted.
+    pub(super) fn reopen_at_next_save(&self) {
+        self.needs_reopening.set(true);
+    }
+
     pub(super) async fn close(&self) -> Result<()> {
-        self.journal.close().await
+        self.journal().close().await
+    }
+
+    fn journal(&self) -> Rc<Journal<D>> {
+        Rc::clone(&self.journal.borrow())
+    }
+
+    async fn write(&self, state: State) -> Result<()> {
+        if self.needs_reopening.get() {
+            // A journal without its files may fail to close.
+            let _ = self.close().await;
+            let reopened = Self::open(self.disk.clone(), self.dir.clone()).await?;
+            self.journal.swap(&reopened.journal);
+            self.saved.set(reopened.get());
+            self.needs_reopening.set(false);
+        }
+        let (journal, mut body) = (self.journal(), vec![VERSION]);
+        state.put(&mut body);
+        match journal.live_bytes() < JOURNAL_BYTES_MAX {
+            true => journal.append(&body).await.map(drop),
+            false => journal.rewrite(&[&body]).await,
+        }
     }
 }

@@ -191,10 +191,10 @@ fn describe(cause: DropCause) -> &'static str {
     match cause {
         DropCause::Limit => "the queue is full; see [subscriber] durable-queue-size",
         DropCause::Corruption => "the queue is corrupt",
-        DropCause::Deletion => "the queue's directory was deleted",
+        DropCause::Deletion => "the queue was deleted",
         DropCause::DeletionAfterCrash => {
-            "the queue's directory was deleted after a crash; it held an unknown number of points, which may \
-             exceed this count"
+            "the queue was deleted after a crash; it held an unknown number of points, which may exceed this \
+             count"
         }
         DropCause::Rejected => "the destination rejected them",
         DropCause::Unsendable => "line protocol cannot express them",

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::data::NodeId;
+use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
@@ -167,12 +168,22 @@ fn limit_holds_without_a_sender_and_its_drops_are_counted() {
 
 #[test]
 fn queue_that_is_deleted_while_the_node_runs_is_counted_and_starts_again() {
-    for (dir, dropped) in [("subscriptions/5-1", [0, 3]), ("subscriptions", [3, 3])] {
+    // Each case deletes some directories, and then creates one again.
+    let cases: [(&[&str], &str, [u64; 2]); 4] = [
+        (&["subscriptions/5-1"], "other", [0, 3]),
+        (&["subscriptions"], "other", [3, 3]),
+        (&["subscriptions/5-1/queue"], "subscriptions/5-1/queue", [0, 3]),
+        (&["subscriptions", "subscription-state"], "other", [3, 3]),
+    ];
+    for (dirs, created, dropped) in cases {
         simulate(async move |simulation| {
             let node = Node::start(simulation, SimDisk::new(1), metadata(5, Some(5)));
             assert_eq!(node.write(3).await, Ok(()));
             node.wait(5).await;
-            delete_tree(&node.disk, dir).await;
+            for dir in dirs {
+                delete_tree(&node.disk, dir).await;
+            }
+            node.disk.create_dir_all(created).await.expect("failed to create the directory");
             assert_eq!(node.write(4).await, Ok(()));
             assert_eq!(node.dropped(), (dropped.to_vec(), dropped.iter().sum()));
             node.wait(5).await;
