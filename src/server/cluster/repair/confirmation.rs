@@ -96,7 +96,8 @@ async fn local_states(cores: &Cores, shards: &Request) -> Vec<Option<ReplicaStat
 /// Returns whether the local replica has recently caught up with every other owner.
 fn is_current(cores: &Cores, info: &ShardInfo) -> bool {
     let progress = cores.cluster_progress();
-    progress.valid_until_ns.is_some_and(|until_ns| cores.runtime().monotonic_ns() < until_ns)
+    progress.valid_until_ns.is_some()
+        && !cores.is_progress_expired()
         && progress.is_verified(NodeId(cores.node()), info)
         && cores.fence_reason().is_none()
 }
