@@ -64,7 +64,7 @@ test('a query that fails after its first rows saves no file', async () => {
   assert.equal(downloads, 0)
 })
 
-test('an error is told from values that look like one', async () => {
+test('values that look like an error are not taken for one', async () => {
   const { findCsvError } = await load('download')
   const rows = '\uFEFFname,tags,time,error\nm,,1,a\n'
   for (const [csv, expected] of [

@@ -69,9 +69,10 @@ async function isInvalidPoint({ text, number }: Line) {
     if (!(error instanceof ApiError && [400, 413].includes(error.status))) throw error
   }
   if (resemblesPoint(text)) return true
-  const format = /^\s*[{[]/.test(text) ? 'JSON' : !text.includes('=') && /[,;\t]/.test(text) ? 'CSV' : ''
-  throw new FileError(
-    `Line ${number} is neither line protocol nor an InfluxQL statement.` +
-      (format && ` If the file is ${format}, convert it to line protocol first.`),
-  )
+  let advice = ''
+  if (/^\s*[{[]/.test(text)) advice = ' If the file is JSON, convert it to line protocol first.'
+  else if (!text.includes('=') && /[,;\t]/.test(text)) {
+    advice = ' If the file is CSV, import it with the shell: tidemark -import -format csv.'
+  }
+  throw new FileError(`Line ${number} is neither line protocol nor an InfluxQL statement.${advice}`)
 }
