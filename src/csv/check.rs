@@ -214,7 +214,7 @@ impl<'a> Survey<'a> {
         let Some(column) = row.table.measurement_column.filter(|_| row.table.measurement.is_some()) else {
             return;
         };
-        let name = row.text(column);
+        let name = &*row.text(column);
         let first = self.replaced.get_or_insert_with(|| name.to_owned());
         if first != name && !std::mem::replace(&mut self.has_measurement_need, true) {
             self.needs.push(format!(

@@ -140,10 +140,12 @@ impl Point {
         self.values.clear();
         for (column, position) in binding.positions.iter().enumerate() {
             let target = &plan.targets.all[*position];
-            let text = match target.role {
+            let text = &*match target.role {
                 Role::Field(Some(FieldType::String)) => row.text(column),
-                Role::Field(_) | Role::Literal if !cell::is_missing(row.cell(column)) => row.cell(column),
-                _ => "",
+                Role::Field(_) | Role::Literal if !cell::is_missing(row.cell(column)) => {
+                    row.cell(column).into()
+                }
+                _ => continue,
             };
             if text.is_empty() {
                 continue;

@@ -46,10 +46,10 @@ impl Header<'_> {
         let has_apostrophes = has_tag_list && self.text.has_byte_order_mark;
         let mut columns = Vec::new();
         for (index, declaration) in declared.iter().enumerate() {
-            let name =
-                if has_apostrophes { without_apostrophe(&declaration.name) } else { &declaration.name };
+            let name = declaration.name.as_str();
+            let name = if has_apostrophes { without_apostrophe(name) } else { name.into() };
             let role = if has_tag_list && index == 1 { Role::TagList } else { self.role(index, &declared)? };
-            columns.push(Column { name: name.to_owned(), role, default: declaration.default.clone() });
+            columns.push(Column { name: name.into_owned(), role, default: declaration.default.clone() });
         }
         let time_columns = self.time_columns(&columns, &mut needs)?;
         for (index, column) in columns.iter_mut().enumerate() {

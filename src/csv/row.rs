@@ -1,5 +1,6 @@
 //! A table's columns, and a row of it.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 
 use tidemark_model::FieldType;
@@ -77,18 +78,19 @@ impl<'a> Row<'a> {
     }
 
     /// Returns a cell that is a name or a string.
-    pub(crate) fn text(self, column: usize) -> &'a str {
-        if self.table.has_apostrophes { without_apostrophe(self.cell(column)) } else { self.cell(column) }
+    pub(crate) fn text(self, column: usize) -> Cow<'a, str> {
+        let cell = self.cell(column);
+        if self.table.has_apostrophes { without_apostrophe(cell) } else { cell.into() }
     }
 
-    pub(crate) fn measurement(self) -> &'a str {
-        let own = || self.table.measurement_column.map_or("", |column| self.text(column));
-        self.table.measurement.as_deref().unwrap_or_else(own)
+    pub(crate) fn measurement(self) -> Cow<'a, str> {
+        let own = || self.table.measurement_column.map_or("".into(), |column| self.text(column));
+        self.table.measurement.as_deref().map_or_else(own, Cow::Borrowed)
     }
 
     /// Returns the cell of `_field`, or empty text without that column.
-    pub(crate) fn field_name(self) -> &'a str {
-        self.table.field_and_value.map_or("", |(column, _)| self.text(column))
+    pub(crate) fn field_name(self) -> Cow<'a, str> {
+        self.table.field_and_value.map_or("".into(), |(column, _)| self.text(column))
     }
 
     /// Returns the text of the time. `joined` holds it if it has several columns.
@@ -113,10 +115,10 @@ impl<'a> Row<'a> {
             )));
         }
         if let Some(column) = table.measurement_column.filter(|_| table.measurement.is_none()) {
-            check_measurement(self.text(column)).map_err(|mismatch| self.bad_cell(column, mismatch))?;
+            check_measurement(&self.text(column)).map_err(|mismatch| self.bad_cell(column, mismatch))?;
         }
         if let Some((column, _)) = table.field_and_value {
-            check_key(self.text(column)).map_err(|mismatch| self.bad_cell(column, mismatch))?;
+            check_key(&self.text(column)).map_err(|mismatch| self.bad_cell(column, mismatch))?;
         }
         Ok(())
     }
@@ -135,12 +137,28 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Removes the apostrophe that keeps a spreadsheet from reading text as a formula or a number.
-pub(crate) fn without_apostrophe(cell: &str) -> &str {
-    let is_protected = |text: &&str| {
-        text.starts_with(['=', '+', '-', '@', '\t', '\r'])
-            || text.bytes().any(|byte| byte.is_ascii_digit())
-                && text.bytes().all(|byte| byte.is_ascii_digit() || b" .,:/-+%eE".contains(&byte))
-    };
-    cell.strip_prefix('\'').filter(is_protected).unwrap_or(cell)
+/// Removes the apostrophes that keep a spreadsheet from reading text as a formula or a number.
+///
+/// This is the inverse of the server's `escape_for_spreadsheet`, and must change with it. The server does not
+/// escape apostrophes, so text that had its own in such a place, as `'=1` does, loses it.
+pub(crate) fn without_apostrophe(cell: &str) -> Cow<'_, str> {
+    if !cell.contains('\'') {
+        return cell.into();
+    }
+    let is_protected = |text: &&str| text.starts_with(['\t', '\r']) || looks_numeric(text);
+    let text = cell.strip_prefix('\'').filter(is_protected).unwrap_or(cell);
+    let parts = text.split_inclusive([';', '\t', '\r', '\n']);
+    parts.map(|part| part.strip_prefix('\'').filter(|rest| is_formula(rest)).unwrap_or(part)).collect()
+}
+
+fn is_formula(text: &str) -> bool {
+    text.trim_start_matches([' ', '"']).starts_with(['=', '+', '-', '@'])
+}
+
+/// Returns whether a spreadsheet could read `text` as a number, date or time. It leaves IPv4 addresses alone.
+fn looks_numeric(text: &str) -> bool {
+    let has_only_digits_and =
+        |marks: &[u8]| text.bytes().all(|byte| byte.is_ascii_digit() || marks.contains(&byte));
+    let is_address = text.split('.').count() == 4 && has_only_digits_and(b".");
+    !is_address && text.bytes().any(|byte| byte.is_ascii_digit()) && has_only_digits_and(b" .,:/-+%eE")
 }

@@ -136,7 +136,8 @@ pub(crate) struct Binding {
 
 impl Binding {
     pub(crate) fn update(&mut self, row: Row<'_>, mut find: impl FnMut(Key<'_>) -> Result<usize>) -> Result {
-        let (measurement, field_name, columns) = (row.measurement(), row.field_name(), &row.table.columns);
+        let (measurement, field_name) = (&*row.measurement(), &*row.field_name());
+        let columns = &row.table.columns;
         let is_same = self.table.as_ref().is_some_and(|table| Rc::ptr_eq(table, row.table))
             && self.measurement == measurement;
         let value = row.table.field_and_value.map(|(_, value)| value);
@@ -182,8 +183,8 @@ impl Binding {
         for (column, position) in self.positions.iter().enumerate() {
             let target = &targets.all[*position];
             let result = match target.role {
-                Role::Tag | Role::LikelyTag => put(&target.name, row.text(column)),
-                Role::TagList => split_tags(row.text(column), put_unescaped(&mut put)),
+                Role::Tag | Role::LikelyTag => put(&target.name, &row.text(column)),
+                Role::TagList => split_tags(&row.text(column), put_unescaped(&mut put)),
                 _ => continue,
             };
             result.map_err(|mismatch| row.bad_cell(column, mismatch))?;

@@ -8,6 +8,7 @@ use tidemark_line_protocol::format::put_string;
 use tidemark_model::FieldType;
 
 use crate::records::{Dialect, Records};
+use crate::row::without_apostrophe;
 use crate::{Converter, Error, Flags, Options, Outcome, Plan, Schema, duplicates};
 
 /// Parses flags whose values have no ` -`. `''` is an empty value.
@@ -286,6 +287,27 @@ fn own_csv_needs_no_flags() {
     refused("name,temp,time\na,20,@", "", &["-tags temp"]);
     refused("name,tags,time,host,v\nm,,@,a,1", "", &["-tags host"]);
     refused("name,tags,time,v\nm,,@,1\n\nerror\ntimeout", "", &["incomplete"]);
+}
+
+#[test]
+fn only_apostrophes_that_the_server_adds_are_removed() {
+    for (escaped, text) in [
+        ("'=1", "=1"),
+        ("' \"@x", " \"@x"),
+        ("'-1", "-1"),
+        ("'12:30", "12:30"),
+        ("'\tx", "\tx"),
+        ("'\r'=1", "\r=1"),
+        ("a;'=1\t'+2\r\n' -3;b", "a;=1\t+2\r\n -3;b"),
+        ("'=1;'=2", "=1;=2"),
+    ] {
+        assert_eq!(without_apostrophe(escaped), text);
+    }
+    for text in ["", "'", "'x", "''=1", "'10.0.0.1", "'1;2", "a;'007", "a;'\tx", "a,'=1", "' ;x", "'\nx"] {
+        assert_eq!(without_apostrophe(text), text);
+    }
+    let download = "\u{feff}name,tags,time,s;'-t\nm;'+n,a=b;'-c,@,x;'=1";
+    check(download, "", &["m;+n,a=b;-c s;-t=\"x;=1\" @"]);
 }
 
 #[test]
