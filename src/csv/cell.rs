@@ -159,6 +159,21 @@ fn is_any(text: &str, words: &[&str]) -> bool {
     words.iter().any(|word| word.eq_ignore_ascii_case(text))
 }
 
+/// Returns whether a number is already as `put_float` would write it, as most are.
+fn is_plain_float(text: &str, has_decimal_comma: bool) -> bool {
+    let text = text.strip_prefix('-').unwrap_or(text).as_bytes();
+    let whole = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    (1..=EXACT_DIGITS_MAX).contains(&whole)
+        && match &text[whole..] {
+            [] => true,
+            [b'.', fraction @ ..] => {
+                !has_decimal_comma && !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit)
+            }
+            _ => false,
+        }
+}
+
+#[inline]
 pub(crate) fn put_value(
     out: &mut Vec<u8>,
     cell: &str,
@@ -168,6 +183,7 @@ pub(crate) fn put_value(
     let text = cell.trim_ascii();
     let number = || Number::parse(text, has_decimal_comma).ok_or(Mismatch("is not a number"));
     match field_type {
+        FieldType::Float if is_plain_float(text, has_decimal_comma) => out.extend_from_slice(text.as_bytes()),
         FieldType::Float => number()?.put_float(out)?,
         FieldType::Integer | FieldType::Unsigned => {
             number()?.put_integer(out, field_type == FieldType::Unsigned)?

@@ -15,7 +15,7 @@ use crate::options::{Options, list_flag};
 use crate::order::Order;
 use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
-use crate::row::{Role, Row, Table};
+use crate::row::{Role, Row, Table, TimeCache};
 use crate::tables::Tables;
 use crate::targets::{Binding, Catalog, Schema, Targets};
 use crate::time_detector::TimeDetector;
@@ -104,7 +104,7 @@ struct Survey<'a> {
     has_measurement_need: bool,
     table: Option<Rc<Table>>,
     binding: Binding,
-    joined_time: String,
+    times: TimeCache<Option<(Stamp, Option<Instant>)>>,
     series_key: Vec<u8>,
 }
 
@@ -131,7 +131,7 @@ impl<'a> Survey<'a> {
             has_measurement_need: false,
             table: None,
             binding: Binding::default(),
-            joined_time: String::new(),
+            times: TimeCache::new(),
             series_key: Vec::new(),
         }
     }
@@ -170,12 +170,14 @@ impl<'a> Survey<'a> {
         if row.check().is_err() {
             return Ok(());
         }
-        let time = row.time(&mut self.joined_time);
-        let stamp = match &row.table.time_format {
-            Some(format) => format.read(time),
-            None => self.detector.read(time, row.record.first_line),
-        };
-        let Some(stamp) = stamp else { return Ok(()) };
+        let time = self.times.get(row, |text| {
+            let stamp = match &row.table.time_format {
+                Some(format) => format.read(text),
+                None => self.detector.read(text, row.record.first_line),
+            };
+            stamp.map(|stamp| (stamp, resolve(stamp, row.table.zone.as_ref())))
+        });
+        let Some((stamp, instant)) = time else { return Ok(()) };
         self.rows += 1;
         let (targets, options) = (&mut self.targets, self.options);
         self.binding.update(row, |key| match targets.find(key) {
@@ -184,16 +186,16 @@ impl<'a> Survey<'a> {
         })?;
         self.add_cells(row);
         self.check_measurement(row);
-        self.add_time(row, stamp)
+        self.add_time(row, stamp, instant)
     }
 
     fn add_cells(&mut self, row: Row<'_>) {
         let mut are_tags_stated = row.table.is_annotated;
         for (column, position) in self.binding.positions.iter().enumerate() {
-            let (target, text) = (&mut self.targets.all[*position], row.cell(column));
+            let target = &mut self.targets.all[*position];
             // Tidemark's own CSV has its tags before its fields.
             are_tags_stated |= match row.table.columns[column].role {
-                Role::TagList => !text.is_empty(),
+                Role::TagList => !row.cell(column).is_empty(),
                 role => role == Role::LikelyTag,
             };
             target.are_tags_stated |= are_tags_stated;
@@ -203,7 +205,10 @@ impl<'a> Survey<'a> {
                 }
                 role => role == Role::LikelyTag,
             };
-            if is_open && !cell::is_missing(text) {
+            if is_open
+                && let text = row.cell(column)
+                && !cell::is_missing(text)
+            {
                 target.observe(cell::shape(text, self.options.decimal_comma), text, row.record.first_line);
             }
         }
@@ -226,19 +231,19 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn add_time(&mut self, row: Row<'_>, stamp: Stamp) -> Result {
+    fn add_time(&mut self, row: Row<'_>, stamp: Stamp, instant: Option<Instant>) -> Result {
         let (line, zone) = (row.record.first_line, row.table.zone.as_ref());
         if matches!(stamp, Stamp::Utc(_)) {
             self.has_offsets = true;
         } else if self.zone.is_none() {
             self.zone = zone.map(|zone| zone.name.clone());
         }
-        let (time, change) = match resolve(stamp, zone) {
+        let (time, change) = match instant {
             Some(Instant::Unique(time)) => (time, None),
             Some(Instant::Repeated { first, change, .. }) => (first, Some(change)),
             _ if std::mem::replace(&mut self.has_zone_need, true) => return Ok(()),
             _ => {
-                let time = Example::new(line, row.time(&mut self.joined_time));
+                let time = Example::new(line, row.time(&mut String::new()));
                 self.needs.push(match zone {
                     None => format!("the time {time} has no offset: add -zone, such as Europe/Berlin or UTC"),
                     Some(zone) => format!(

@@ -10,7 +10,7 @@ use crate::cell::{self, Mismatch};
 use crate::error::{BadRow, Error, Result};
 use crate::local_time::{Instant, resolve};
 use crate::plan::Plan;
-use crate::row::{Role, Row};
+use crate::row::{Role, Row, TimeCache};
 use crate::tables::Tables;
 use crate::targets::Binding;
 
@@ -42,7 +42,7 @@ pub struct Converter<'a> {
     tables: Tables<'a>,
     plan: &'a Plan,
     binding: Binding,
-    joined_time: String,
+    times: TimeCache<Option<Instant>>,
     pub(crate) point: Point,
 }
 
@@ -60,26 +60,14 @@ impl<'a> Converter<'a> {
     /// `input` must have the text from which `plan` was made.
     pub fn new(plan: &'a Plan, input: Box<dyn BufRead + 'a>) -> Self {
         let tables = Tables::new(input, plan.dialect, &plan.options);
-        Self {
-            tables,
-            plan,
-            binding: Binding::default(),
-            joined_time: String::new(),
-            point: Point::default(),
-        }
+        Self { tables, plan, binding: Binding::default(), times: TimeCache::new(), point: Point::default() }
     }
 
     pub fn next(&mut self) -> Result<Option<Converted<'_>>> {
         let Some(row) = self.tables.next()? else { return Ok(None) };
         let (plan, point) = (self.plan, &mut self.point);
-        let converted = match row.check().and_then(|()| read_time(row, plan, &mut self.joined_time)) {
-            Ok(instant) => {
-                let changed = || Error::Io(io::Error::other("the file has changed since it was checked"));
-                self.binding.update(row, |key| plan.targets.find(key).ok_or_else(changed))?;
-                point.convert(row, instant, &self.binding, plan)
-            }
-            Err(bad) => Err(bad),
-        };
+        let converted = bind(row, plan, &mut self.times, &mut self.binding)?
+            .and_then(|instant| point.convert(row, instant, &self.binding, plan));
         Ok(Some(Converted {
             first_line: row.record.first_line,
             last_line: row.record.last_line,
@@ -93,12 +81,55 @@ impl<'a> Converter<'a> {
             },
         }))
     }
+
+    /// Returns the series and the time of the next row that has them. Does not read its values.
+    pub(crate) fn next_key(&mut self) -> Result<Option<(u128, i64)>> {
+        let (plan, point) = (self.plan, &mut self.point);
+        while let Some(row) = self.tables.next()? {
+            if let Ok(instant) = bind(row, plan, &mut self.times, &mut self.binding)?
+                && let Ok(series) = self.binding.put_series(row, &plan.targets, &mut point.line)
+                && let Ok(time) = choose_time(row, instant, series, plan)
+            {
+                return Ok(Some((series, time)));
+            }
+        }
+        Ok(None)
+    }
 }
 
-fn read_time(row: Row<'_>, plan: &Plan, joined: &mut String) -> Result<Instant, BadRow> {
+/// Checks a row, updates `binding` for it, and returns its time.
+fn bind(
+    row: Row<'_>,
+    plan: &Plan,
+    times: &mut TimeCache<Option<Instant>>,
+    binding: &mut Binding,
+) -> Result<Result<Instant, BadRow>> {
+    let instant = row.check().and_then(|()| read_time(row, plan, times));
+    if instant.is_ok() {
+        let changed = || Error::Io(io::Error::other("the file has changed since it was checked"));
+        binding.update(row, |key| plan.targets.find(key).ok_or_else(changed))?;
+    }
+    Ok(instant)
+}
+
+fn read_time(row: Row<'_>, plan: &Plan, times: &mut TimeCache<Option<Instant>>) -> Result<Instant, BadRow> {
     let format = row.table.time_format.as_ref().or(plan.time_format.as_ref().map(|(format, _)| format));
-    let instant = format.and_then(|format| resolve(format.read(row.time(joined))?, row.table.zone.as_ref()));
+    let instant = times.get(row, |text| resolve(format?.read(text)?, row.table.zone.as_ref()));
     instant.ok_or_else(|| row.bad_time(Mismatch("is not a time in the file's format")))
+}
+
+fn choose_time(row: Row<'_>, instant: Instant, series: u128, plan: &Plan) -> Result<i64, BadRow> {
+    let time = match instant {
+        Instant::Unique(time) => time,
+        Instant::Repeated { first, second, change } => {
+            let unknown = "occurs twice, and the order of the rows does not show which is meant: add its \
+                               offset, such as +01:00";
+            let is_first = plan.turns.is_first_pass(series, change, row.record.first_line);
+            if is_first.ok_or_else(|| row.bad_time(Mismatch(unknown)))? { first } else { second }
+        }
+        Instant::Skipped => return Err(row.bad_time(Mismatch("does not exist in its zone"))),
+    };
+    storable(time).ok_or_else(|| row.bad_time(Mismatch("is not between 1678 and 2262")))
 }
 
 /// Returns `time` if a point can have it.
@@ -119,17 +150,7 @@ impl Point {
         if self.values.is_empty() {
             return Ok(());
         }
-        let time = match instant {
-            Instant::Unique(time) => time,
-            Instant::Repeated { first, second, change } => {
-                let unknown = "occurs twice, and the order of the rows does not show which is meant: add its \
-                               offset, such as +01:00";
-                let is_first = plan.turns.is_first_pass(self.series, change, row.record.first_line);
-                if is_first.ok_or_else(|| row.bad_time(Mismatch(unknown)))? { first } else { second }
-            }
-            Instant::Skipped => return Err(row.bad_time(Mismatch("does not exist in its zone"))),
-        };
-        self.time = storable(time).ok_or_else(|| row.bad_time(Mismatch("is not between 1678 and 2262")))?;
+        self.time = choose_time(row, instant, self.series, plan)?;
         self.line.push(b' ');
         self.line.extend_from_slice(itoa::Buffer::new().format(self.time).as_bytes());
         Ok(())

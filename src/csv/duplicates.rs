@@ -56,13 +56,14 @@ pub(crate) fn check(open: &mut Open<'_>, plan: &Plan, rows: u64, values_max: usi
 fn find_suspects(open: &mut Open<'_>, plan: &Plan, rows: u64) -> Result<Option<Filter>> {
     let words = rows.min(FILTER_WORDS_MAX) as usize;
     let (mut seen, mut suspects) = (Filter::new(words), None);
-    for_each_point(open, plan, |_, id, _| {
+    let mut converter = Converter::new(plan, open()?);
+    while let Some((series, time)) = converter.next_key()? {
+        let id = hash_key(series, time);
         if seen.contains(id) {
             suspects.get_or_insert_with(|| Filter::new(words / 2)).insert(id);
         }
         seen.insert(id);
-        Ok(())
-    })?;
+    }
     Ok(suspects)
 }
 
@@ -76,10 +77,14 @@ fn for_each_point(
     while let Some(row) = converter.next()? {
         if let (Outcome::Point { time, .. }, line) = (row.outcome, row.first_line) {
             let point = &converter.point;
-            visit(point, xxh3_128_with_seed(&point.series.to_le_bytes(), time as u64), line)?;
+            visit(point, hash_key(point.series, time), line)?;
         }
     }
     Ok(())
+}
+
+fn hash_key(series: u128, time: i64) -> u128 {
+    xxh3_128_with_seed(&series.to_le_bytes(), time as u64)
 }
 
 /// Hashes a value so that `1` equals `1.0`.
@@ -98,7 +103,8 @@ impl Filter {
 
     fn locate(&self, hash: u128) -> (usize, u64) {
         let bits = (0..6).fold(0, |bits, at| bits | 1 << (hash >> (64 + 6 * at) & 63));
-        (hash as usize % self.0.len(), bits)
+        // A multiplication maps the hash to a word faster than a division.
+        (((u128::from(hash as u64) * self.0.len() as u128) >> 64) as usize, bits)
     }
 
     fn insert(&mut self, hash: u128) {

@@ -1,5 +1,7 @@
 //! Converts local times to UTC, without guessing where the clocks change.
 
+use std::cell::Cell;
+
 use tidemark_calendar::time_zone::Zone;
 
 use crate::error::{Error, Result};
@@ -9,6 +11,8 @@ use crate::time_format::{SECOND_NS, Stamp, read_offset};
 pub(crate) struct TimeZone {
     pub name: String,
     rules: Rules,
+    /// The start of the last local hour that was resolved, and the offsets a day before and after it.
+    last_hour: Cell<Option<(i64, (i64, i64))>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -36,28 +40,40 @@ impl TimeZone {
     pub(crate) fn parse(name: &str) -> Result<Self> {
         let rules = read_offset(name).map(Rules::Fixed).or_else(|| Zone::from_name(name).map(Rules::Named));
         let unknown = || format!("unknown time zone {name:?}: give -zone as Europe/Berlin, UTC or +01:00");
-        Ok(Self { name: name.to_owned(), rules: rules.ok_or_else(|| Error::refusal(unknown()))? })
+        let rules = rules.ok_or_else(|| Error::refusal(unknown()))?;
+        Ok(Self { name: name.to_owned(), rules, last_hour: Cell::new(None) })
+    }
+
+    /// Returns the offsets of `rules` about a day before and after a local time in seconds.
+    fn offsets_around(&self, rules: Zone, seconds: i64) -> (i64, i64) {
+        const DAY_S: i64 = 86_400;
+        let hour = seconds - seconds.rem_euclid(3_600);
+        let offsets = match self.last_hour.get() {
+            Some((last, offsets)) if last == hour => offsets,
+            _ => (rules.offset_at(hour - DAY_S), rules.offset_at(hour + DAY_S)),
+        };
+        self.last_hour.set(Some((hour, offsets)));
+        offsets
     }
 }
 
 /// Returns `None` for a local time without a zone.
 pub(crate) fn resolve(stamp: Stamp, zone: Option<&TimeZone>) -> Option<Instant> {
-    const DAY_S: i64 = 86_400;
     let local = match stamp {
         Stamp::Utc(time) => return Some(Instant::Unique(time)),
         Stamp::Local(time) | Stamp::Date(time) => time,
     };
     let utc = |offset: i64| local - i128::from(offset) * SECOND_NS;
-    let zone = match zone?.rules {
+    let rules = match zone?.rules {
         Rules::Fixed(offset) => return Some(Instant::Unique(utc(offset.into()))),
-        Rules::Named(zone) => zone,
+        Rules::Named(rules) => rules,
     };
     let seconds = local.div_euclid(SECOND_NS) as i64;
-    let (before, after) = (zone.offset_at(seconds - DAY_S), zone.offset_at(seconds + DAY_S));
+    let (before, after) = zone?.offsets_around(rules, seconds);
     if before == after {
         return Some(Instant::Unique(utc(before)));
     }
-    let applies = |offset: i64| zone.offset_at(seconds - offset) == offset;
+    let applies = |offset: i64| rules.offset_at(seconds - offset) == offset;
     Some(match (applies(before), applies(after)) {
         (true, false) => Instant::Unique(utc(before)),
         (false, true) => Instant::Unique(utc(after)),
@@ -68,7 +84,7 @@ pub(crate) fn resolve(stamp: Stamp, zone: Option<&TimeZone>) -> Option<Instant> 
             let (mut earlier, mut change) = (seconds - before, seconds - after);
             while earlier + 1 < change {
                 let middle = earlier.midpoint(change);
-                if zone.offset_at(middle) == before { earlier = middle } else { change = middle }
+                if rules.offset_at(middle) == before { earlier = middle } else { change = middle }
             }
             Instant::Repeated { first: utc(before), second: utc(after), change }
         }

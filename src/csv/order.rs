@@ -13,6 +13,7 @@
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 
 use crate::error::{Error, Result};
 
@@ -25,9 +26,23 @@ type HourKey = (u128, i64);
 
 #[derive(Default)]
 pub(crate) struct Order {
-    series: HashMap<u128, Series>,
+    series: HashMap<u128, Series, BuildHasherDefault<Prehashed>>,
     hours: HashMap<HourKey, Hour>,
     pub may_have_duplicates: bool,
+}
+
+/// The hasher for keys that are hashes already.
+#[derive(Default)]
+struct Prehashed(u64);
+
+impl Hasher for Prehashed {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = u64::from_ne_bytes(*bytes.first_chunk().expect("BUG: the key is not a hash"));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 struct Series {
@@ -98,7 +113,7 @@ impl Order {
     /// `has_offsets` says whether some rows state their offset, and so may coincide with a repeated hour.
     pub(crate) fn finish(&mut self, has_offsets: bool) -> Turns {
         let mut turns = HashMap::new();
-        self.series = HashMap::new();
+        self.series = HashMap::default();
         for (key, hour) in std::mem::take(&mut self.hours) {
             if let Some(line) = hour.turn() {
                 self.may_have_duplicates |= has_offsets || hour.equal.count > 0 && !hour.is_one_time();

@@ -27,7 +27,7 @@ const ICONV: &str = "convert the file first, for example with `iconv -f ENCODING
 pub(crate) struct Record {
     /// The record as it is in the file, but in UTF-8, and with LF for the file's line ending.
     pub raw: String,
-    /// The unquoted cells, and the end of each.
+    /// The unquoted cells with one byte between them, and the end of each.
     text: String,
     ends: Vec<usize>,
     /// One-based physical lines.
@@ -42,13 +42,18 @@ impl Record {
     }
 
     /// Returns a cell, which is empty beyond the last.
+    #[inline]
     pub(crate) fn get(&self, index: usize) -> &str {
         let Some(&end) = self.ends.get(index) else { return "" };
-        &self.text[index.checked_sub(1).map_or(0, |previous| self.ends[previous])..end]
+        &self.text[index.checked_sub(1).map_or(0, |previous| self.ends[previous] + 1)..end]
     }
 
     pub(crate) fn cells(&self) -> impl Iterator<Item = &str> {
         (0..self.len()).map(|index| self.get(index))
+    }
+
+    pub(crate) fn has_same_cells(&self, other: &Self) -> bool {
+        self.text == other.text && self.ends == other.ends
     }
 
     /// Returns the number of cells without the blank ones at the end.
@@ -146,8 +151,37 @@ impl<'a> Records<'a> {
         is_of_rejects || self.dialect.is_annotated && split_annotation(line).is_none()
     }
 
-    /// Splits the line in `record.raw`, and reads more lines while a quote is open.
+    /// Splits the line in `record.raw` into cells.
     fn read_record(&mut self) -> Result {
+        self.record.first_line = self.line_number;
+        self.record.text.clear();
+        self.record.ends.clear();
+        let raw = self.record.raw.as_bytes();
+        if raw.len() <= CELLS_MAX && memchr::memchr(b'"', raw).is_none() {
+            self.split_unquoted();
+        } else {
+            self.parse_quoted()?;
+        }
+        (self.record.last_line, self.record.end_offset) = (self.line_number, self.offset);
+        Ok(())
+    }
+
+    /// Does what the parser would, several times as fast. The line has at most [`CELLS_MAX`] bytes.
+    fn split_unquoted(&mut self) {
+        let (record, ends, separator) = (&mut self.record, &mut self.ends[..], self.dialect.separator);
+        let (line, mut count) = (record.raw.trim_end_matches(['\r', '\n']), 0);
+        for (at, byte) in line.bytes().enumerate() {
+            // A branch would be mispredicted for most cells.
+            ends[count] = at;
+            count += usize::from(byte == separator);
+        }
+        ends[count] = line.len();
+        record.text.push_str(line);
+        record.ends.extend_from_slice(&ends[..=count]);
+    }
+
+    /// Parses any record, and reads more lines while a quote is open.
+    fn parse_quoted(&mut self) -> Result {
         let first_line = self.line_number;
         let refuse = |cause: &str| Err(Error::refusal(format!("line {first_line} {cause}")));
         let (mut read, mut written, mut count) = (0, 0, 0);
@@ -173,12 +207,14 @@ impl<'a> Records<'a> {
         {
             return refuse(&format!("has a stray quote, which joins it with line {}", self.line_number));
         }
-        record.text.clear();
-        record.text.push_str(str::from_utf8(&self.cells[..written]).expect("BUG: only ASCII is removed"));
-        record.ends.clear();
-        record.ends.extend_from_slice(&self.ends[..count]);
-        (record.first_line, record.last_line, record.end_offset) =
-            (first_line, self.line_number, self.offset);
+        let cells = str::from_utf8(&self.cells[..written]).expect("BUG: only ASCII is removed");
+        let mut start = 0;
+        for &end in &self.ends[..count] {
+            record.text.push_str(&cells[std::mem::replace(&mut start, end)..end]);
+            record.ends.push(record.text.len());
+            record.text.push(self.dialect.separator.into());
+        }
+        record.text.pop();
         Ok(())
     }
 
@@ -240,8 +276,8 @@ impl<'a> Records<'a> {
         }
         match str::from_utf8(bytes) {
             Ok(text) if line > 1 || !text.contains('\0') => {
-                if !self.bytes.is_ascii() {
-                    self.text.multi_byte_line.get_or_insert(line);
+                if self.text.multi_byte_line.is_none() && !self.bytes.is_ascii() {
+                    self.text.multi_byte_line = Some(line);
                 }
                 self.record.raw.push_str(text);
             }

@@ -70,6 +70,7 @@ pub(crate) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
+    #[inline]
     pub(crate) fn cell(self, column: usize) -> &'a str {
         match self.record.get(column) {
             cell if cell.is_empty() || column >= self.table.width => &self.table.columns[column].default,
@@ -78,6 +79,7 @@ impl<'a> Row<'a> {
     }
 
     /// Returns a cell that is a name or a string.
+    #[inline]
     pub(crate) fn text(self, column: usize) -> Cow<'a, str> {
         let cell = self.cell(column);
         if self.table.has_apostrophes { without_apostrophe(cell) } else { cell.into() }
@@ -134,6 +136,31 @@ impl<'a> Row<'a> {
     fn bad_text(self, column: usize, text: &str, Mismatch(cause): Mismatch) -> BadRow {
         let name = excerpt(&self.table.columns[column].name);
         BadRow(format!("line {}, column {name}: {} {cause}", self.record.first_line, excerpt(text)))
+    }
+}
+
+/// Keeps what was made of the last row's time, because the rows of several series often share one.
+pub(crate) struct TimeCache<T> {
+    last: Option<(Rc<Table>, T)>,
+    text: String,
+    joined: String,
+}
+
+impl<T: Copy> TimeCache<T> {
+    pub(crate) fn new() -> Self {
+        Self { last: None, text: String::new(), joined: String::new() }
+    }
+
+    /// Calls `read` with the text of the row's time, unless the last row had the same text and table.
+    pub(crate) fn get(&mut self, row: Row<'_>, read: impl FnOnce(&str) -> T) -> T {
+        let text = row.time(&mut self.joined);
+        match &self.last {
+            Some((table, value)) if Rc::ptr_eq(table, row.table) && self.text == text => *value,
+            _ => {
+                text.clone_into(&mut self.text);
+                self.last.insert((Rc::clone(row.table), read(text))).1
+            }
+        }
     }
 }
 

@@ -48,7 +48,7 @@ impl<'a> Tables<'a> {
                     self.table = Some(Rc::new(header.table()?));
                 }
                 return Ok(self.table.as_ref().map(|table| Row { record: &self.records.record, table }));
-            } else if self.header.as_ref().is_none_or(|header| !header.cells().eq(record.cells())) {
+            } else if self.header.as_ref().is_none_or(|header| !header.has_same_cells(record)) {
                 (self.header, self.table) = (Some(record.clone()), None);
             }
         }
@@ -60,7 +60,7 @@ impl<'a> Tables<'a> {
 fn is_header(record: &Record, current: &Record) -> bool {
     let lacks_time =
         |column| !record.get(column).starts_with(|char: char| char.is_ascii_digit() || char == '-');
-    record.cells().eq(current.cells())
+    record.has_same_cells(current)
         || is_flux(record) && is_flux(current)
         || own_time_column(record).is_some() && own_time_column(current).is_some_and(lacks_time)
 }

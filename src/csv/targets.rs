@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::io;
 use std::rc::Rc;
 
-use tidemark_line_protocol::format::{put_field_key, put_measurement, put_tag};
+use tidemark_line_protocol::format::{put_field_key, put_measurement};
 use tidemark_model::FieldType;
-use tidemark_model::series_key::unescape_tag;
+use tidemark_model::series_key::{escape_tag_into, unescape_tag};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
 use crate::cell::{Mismatch, Shape, check_key, check_name};
@@ -130,6 +130,9 @@ pub(crate) struct Binding {
     table: Option<Rc<Table>>,
     measurement: String,
     field_name: String,
+    /// `measurement`, escaped, and a hash of it and `field_name`.
+    measurement_key: Vec<u8>,
+    hash: u128,
     /// For each column, its position in [`Targets::all`].
     pub positions: Vec<usize>,
 }
@@ -139,11 +142,13 @@ impl Binding {
         let (measurement, field_name) = (&*row.measurement(), &*row.field_name());
         let columns = &row.table.columns;
         let is_same = self.table.as_ref().is_some_and(|table| Rc::ptr_eq(table, row.table))
-            && self.measurement == measurement;
+            && (row.table.measurement.is_some() || self.measurement == measurement);
         let value = row.table.field_and_value.map(|(_, value)| value);
         if !is_same {
             self.table = Some(Rc::clone(row.table));
             measurement.clone_into(&mut self.measurement);
+            self.measurement_key.clear();
+            put_measurement(&mut self.measurement_key, measurement.as_bytes());
             self.positions.clear();
             for (index, column) in columns.iter().enumerate() {
                 let name = if Some(index) == value { field_name } else { &column.name };
@@ -151,7 +156,10 @@ impl Binding {
             }
         } else if let Some(value) = value.filter(|_| self.field_name != field_name) {
             self.positions[value] = find((measurement, field_name, columns[value].role))?;
+        } else {
+            return Ok(());
         }
+        self.hash = xxh3_128_with_seed(&self.measurement_key, xxh3_64(field_name.as_bytes()));
         field_name.clone_into(&mut self.field_name);
         Ok(())
     }
@@ -164,26 +172,24 @@ impl Binding {
         targets: &Targets,
         line: &mut Vec<u8>,
     ) -> Result<u128, BadRow> {
-        line.clear();
-        put_measurement(line, self.measurement.as_bytes());
-        let mut hash = xxh3_128_with_seed(line, xxh3_64(self.field_name.as_bytes()));
+        line.clone_from(&self.measurement_key);
+        let mut hash = self.hash;
         // The header's names are distinct, so only a list of tags can repeat a key.
         let list = row.table.columns.iter().take(2).position(|column| column.role == Role::TagList);
         let mut keys = Vec::new();
-        let mut put = |key: &str, value: &str| {
-            let start = line.len();
-            check_name(value)?;
-            put_tag(line, key.as_bytes(), value.as_bytes());
+        let mut put = |key: &[u8], value: &str| {
             if !value.is_empty() {
+                let start = line.len();
+                put_tag(line, key, value)?;
                 hash = hash.wrapping_add(xxh3_128(&line[start..]));
-                keys.extend(list.map(|_| xxh3_64(key.as_bytes())));
+                keys.extend(list.map(|_| xxh3_64(key)));
             }
             Ok(())
         };
         for (column, position) in self.positions.iter().enumerate() {
             let target = &targets.all[*position];
             let result = match target.role {
-                Role::Tag | Role::LikelyTag => put(&target.name, &row.text(column)),
+                Role::Tag | Role::LikelyTag => put(&target.key, &row.text(column)),
                 Role::TagList => split_tags(&row.text(column), put_unescaped(&mut put)),
                 _ => continue,
             };
@@ -197,14 +203,31 @@ impl Binding {
     }
 }
 
-type Put<'a> = dyn FnMut(&str, &str) -> Result<(), Mismatch> + 'a;
+/// Appends a tag whose key is escaped already.
+fn put_tag(line: &mut Vec<u8>, key: &[u8], value: &str) -> Result<(), Mismatch> {
+    line.push(b',');
+    line.extend_from_slice(key);
+    line.push(b'=');
+    // Most values have nothing to check or to escape.
+    if value.bytes().all(|byte| byte > b',' && byte != b'=' && byte != b'\\') {
+        line.extend_from_slice(value.as_bytes());
+    } else {
+        check_name(value)?;
+        escape_tag_into(line, value.as_bytes());
+    }
+    Ok(())
+}
+
+type Put<'a> = dyn FnMut(&[u8], &str) -> Result<(), Mismatch> + 'a;
 
 fn put_unescaped(put: &mut Put<'_>) -> impl FnMut(&str, &str) -> Result<(), Mismatch> {
     |key, value| {
         let (key, value) = (unescape_tag(key.as_bytes()), unescape_tag(value.as_bytes()));
         let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
         check_key(&key).map_err(|_| Mismatch("has an invalid tag key"))?;
-        put(&key, &value)
+        let mut escaped = Vec::new();
+        escape_tag_into(&mut escaped, key.as_bytes());
+        put(&escaped, &value)
     }
 }
 
