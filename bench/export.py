@@ -123,13 +123,17 @@ class Benchmark:
         shutil.rmtree(out)
         return seconds, int(peak.read_text("utf-8")) / 1024
 
-    def measure(self, shape: Shape) -> None:
-        self.load(shape)
+    def compare(self, shape: Shape) -> float:
+        """Reports the times, and returns the peak memory for Parquet."""
         # The formats take turns, because the machine's speed drifts.
         rounds = [(self.export(shape, "parquet"), self.export(shape, "line")) for _ in range(ROUNDS)]
         parquet, line = (statistics.median(it[side][0] for it in rounds) for side in (0, 1))
         report_ratio("export", f"{shape.name}: Parquet versus line protocol, s", parquet, line, "at most 1")
-        peak = max(it[0][1] for it in rounds)
+        return max(it[0][1] for it in rounds)
+
+    def measure(self, shape: Shape, is_memory_only: bool) -> None:
+        self.load(shape)
+        peak = self.export(shape, "parquet")[1] if is_memory_only else self.compare(shape)
         report("export", f"{shape.name}: peak RSS for Parquet, MiB", f"{peak:.0f}", "at most 200")
 
 
@@ -140,11 +144,14 @@ def main() -> None:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--millions", type=float, nargs="*", default=[10, 100], help="values in 10 fields")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the rows of the other shapes")
+    parser.add_argument("--memory-only", action="store_true", help="export only to Parquet, once")
     options = parser.parse_args()
     node = Node(options.binaries / "tidemarkd", options.directory / "node", options.port, join="")
     with started([node]):
+        benchmark = Benchmark(node, options.binaries / "tidemark", options.directory)
         for shape in shapes(options.millions, options.scale):
-            Benchmark(node, options.binaries / "tidemark", options.directory).measure(shape)
+            if shape.rows > 0:
+                benchmark.measure(shape, options.memory_only)
 
 
 if __name__ == "__main__":
