@@ -11,7 +11,7 @@ use tidemark_model::FieldType;
 use crate::convert::storable;
 use crate::error::{Error, Example, Result, excerpt};
 use crate::local_time::{Instant, resolve};
-use crate::options::{Options, list_flag};
+use crate::options::{Options, flag, list_flag};
 use crate::order::Order;
 use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
@@ -19,7 +19,7 @@ use crate::row::{Role, Row, Table, TimeCache};
 use crate::tables::Tables;
 use crate::targets::{Binding, Catalog, Schema, Targets};
 use crate::time_detector::TimeDetector;
-use crate::time_format::Stamp;
+use crate::time_format::{ISO_DATE, Stamp, TimeFormat, may_be_interval};
 use crate::{cell, dialect, duplicates, types};
 
 /// The most causes that a refusal lists.
@@ -37,6 +37,7 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     }
     let turns = survey.order.finish(survey.has_offsets);
     let time_format = survey.detector.finish(&mut survey.needs);
+    survey.check_interval(time_format.as_ref().map(|(format, _)| format));
     types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
     survey.check_named_columns();
     if !survey.needs.is_empty() {
@@ -97,6 +98,8 @@ struct Survey<'a> {
     zone: Option<String>,
     is_annotated: bool,
     has_offsets: bool,
+    /// The first time whose offset may be the end of an interval.
+    interval: Option<Example>,
     /// The first measurement that `-measurement` replaces.
     replaced: Option<String>,
     /// True once `needs` has an entry about the zone, or about `replaced`.
@@ -126,6 +129,7 @@ impl<'a> Survey<'a> {
             zone: None,
             is_annotated: true,
             has_offsets: false,
+            interval: None,
             replaced: None,
             has_zone_need: false,
             has_measurement_need: false,
@@ -235,6 +239,7 @@ impl<'a> Survey<'a> {
         let (line, zone) = (row.record.first_line, row.table.zone.as_ref());
         if matches!(stamp, Stamp::Utc(_)) {
             self.has_offsets = true;
+            self.find_interval(row);
         } else if self.zone.is_none() {
             self.zone = zone.map(|zone| zone.name.clone());
         }
@@ -259,6 +264,28 @@ impl<'a> Survey<'a> {
             (Ok(series), Some(time)) => self.order.add(series, time, change, line),
             _ => Ok(()),
         }
+    }
+
+    fn find_interval(&mut self, row: Row<'_>) {
+        let mut joined = String::new();
+        let text = row.time(&mut joined);
+        let format = row.table.time_format.as_ref().or(self.options.time_format.as_ref());
+        if self.interval.is_none() && may_be_interval(text) && !format.is_some_and(TimeFormat::states_offset)
+        {
+            self.interval = Some(Example::new(row.record.first_line, text));
+        }
+    }
+
+    fn check_interval(&mut self, format: Option<&TimeFormat>) {
+        let Some(time) = &self.interval else { return };
+        let pattern = match format {
+            Some(TimeFormat::Pattern { text, .. }) => text,
+            _ => ISO_DATE,
+        };
+        self.needs.push(format!(
+            "the time {time} may be an interval: remove its end, or add {} if that is an offset from UTC",
+            flag("time-format", &format!("{pattern}%z"))
+        ));
     }
 
     /// Checks that the flags name no unknown column. A rejects file may lack some tables of its source.

@@ -4,6 +4,7 @@ use crate::error::excerpt;
 use crate::plan::Plan;
 use crate::row::Role;
 use crate::targets::{Origin, Target};
+use crate::time_format::TimeFormat;
 
 /// About a screenful.
 const COLUMNS_MAX: usize = 50;
@@ -15,10 +16,15 @@ impl Plan {
         lines.extend(
             self.text.windows_1252.iter().map(|word| format!("Encoding: Windows-1252, as in {word}")),
         );
-        lines.extend(
-            self.time_format.iter().map(|(format, cell)| format!("Time: {}, as in {cell}", format.flag())),
-        );
+        if let Some((format, cell)) = &self.time_format {
+            let is_detected = self.options.time_format.is_none() && !matches!(format, TimeFormat::Epoch(_));
+            let clock = if is_detected { " and any time of day" } else { "" };
+            lines.push(format!("Time: {}{clock}, as in {cell}", format.flag()));
+        }
         lines.extend(self.zone.iter().map(|zone| format!("Zone: {zone}")));
+        if self.options.zone.is_some() && self.zone.is_none() {
+            lines.push("note: -zone has no effect, because no time is a local time".to_owned());
+        }
         let (targets, mut measurement) = (&self.targets.all, None);
         for target in targets.iter().take(COLUMNS_MAX) {
             if measurement.replace(&target.measurement) != Some(&target.measurement) {

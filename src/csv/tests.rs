@@ -89,6 +89,10 @@ fn refused(text: &str, flags: &str, expected: &[&str]) {
     assert!(matches && causes.len() == expected.len(), "{causes:#?} is not {expected:#?}");
 }
 
+fn mapping(text: &str, flags: &str) -> String {
+    plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().mapping().join("\n")
+}
+
 #[test]
 fn records_are_split_by_the_files_own_rules() {
     check("time;a,b\n@;1", "-m m", &[r"m a\,b=1 @"]);
@@ -259,6 +263,25 @@ fn decimal_mark_is_never_guessed() {
     refused("time,a\n@,\"381,000\"", "-m m", &["-decimal-comma if"]);
     refused("time;a\n@;1,5", "-m m -types a=float", &["add -decimal-comma"]);
     refused("time;a\n@;0.196", "-m m -decimal-comma", &["omit -decimal-comma"]);
+}
+
+#[test]
+fn interval_is_not_read_as_an_offset() {
+    let flags = "-m m -zone Europe/Berlin";
+    for time in ["00:00-00:15", "10:00-11:00", "23:45-00:00", "20:00:00-21:00", "10:00:00-10:15"] {
+        refused(&format!("Zeit;v\n25.01.2024 {time};1"), flags, &["-time-format %d.%m.%Y%z"]);
+    }
+    refused("d;t;v\n25.01.2024;08:00-09:00;1", "-m m -time d,t", &["interval"]);
+    refused("t;v\n25.01.2024 08:00-09:00;1", "-m m -time-format %d.%m.%Y %H:%M", &["interval"]);
+    check("t;v\n25.01.2024 01:00-05:00;1", "-m m -time-format %d.%m.%Y%z", &["m v=1 2024-01-25T06:00:00"]);
+    check("time,v\n2024-01-24T20:30:00-03:30,1", "-m m", &["m v=1 @"]);
+    assert!(mapping("time,v\n@,1", flags).contains("-zone has no effect"));
+}
+
+#[test]
+fn time_format_cannot_skip_a_unit() {
+    refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %M:%S", &["%M needs %H"]);
+    refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %H:%S", &["%S needs %M"]);
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl TimeDetector {
         needs.push(match (&self.decisive, &self.contradiction, &self.implausible) {
             (_, _, Some(number)) if is_epoch => format!(
                 "the unit of the time {number} is unknown: add -precision with s, ms, us or ns, or \
-                 -time-format if it is a date"
+                 -time-format if it is a date; save a spreadsheet's day numbers as dates first"
             ),
             (None, ..) => format!(
                 "no row has a time that can be read, such as {}: describe it with -time-format, for example \

@@ -39,6 +39,9 @@ impl TimeFormat {
             )
         };
         match StrftimeItems::new(pattern).parse_to_owned() {
+            Ok(items) if skips_a_unit(&items) => Err(Error::refusal(format!(
+                "invalid time format {text:?}: %S needs %M, and %M needs %H or %I; the month is %m"
+            ))),
             Ok(items) if pattern.contains('%') && items.iter().all(is_supported) => {
                 Ok(Self::Pattern { text: text.to_owned(), items })
             }
@@ -67,6 +70,11 @@ impl TimeFormat {
         }
     }
 
+    /// Returns whether the format says that times have an offset.
+    pub(crate) fn states_offset(&self) -> bool {
+        matches!(self, Self::Pattern { text, .. } if ["%z", "%:z", "%#z"].iter().any(|it| text.contains(it)))
+    }
+
     pub(crate) fn read(&self, cell: &str) -> Option<Stamp> {
         match self {
             Self::Epoch(unit) => read_epoch(cell, *unit).map(Stamp::Utc),
@@ -80,6 +88,30 @@ impl TimeFormat {
             }
         }
     }
+}
+
+/// Returns whether a pattern has seconds without minutes, or minutes without hours.
+fn skips_a_unit(items: &[Item<'_>]) -> bool {
+    let has = |unit: Numeric| items.iter().any(|item| matches!(item, Item::Numeric(it, _) if *it == unit));
+    has(Numeric::Second) && !has(Numeric::Minute)
+        || has(Numeric::Minute) && !has(Numeric::Hour) && !has(Numeric::Hour12)
+}
+
+/// Returns whether the offset of a time may be the end of an interval, as in `10:00-10:15`. It may if it is
+/// negative, unless it follows seconds and some zone has it.
+pub(crate) fn may_be_interval(cell: &str) -> bool {
+    let rest = cell.trim_end_matches(|char: char| char.is_ascii_digit() || matches!(char, ':' | ' '));
+    let Some(start) = rest.strip_suffix(['-', '\u{2212}']).filter(|start| !start.is_empty()) else {
+        return false;
+    };
+    let end = &cell[rest.len()..];
+    let (hours, minutes) = end.split_at(end.len().min(2));
+    let is_real = match minutes.trim_start_matches([':', ' ']) {
+        "" | "00" => hours <= "12",
+        "30" => matches!(hours, "02" | "03" | "04" | "09"),
+        _ => false,
+    };
+    !is_real || start.bytes().filter(|byte| *byte == b':').count() < 2
 }
 
 /// Reads a decimal number exactly, which a float could not.
