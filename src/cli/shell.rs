@@ -137,6 +137,9 @@ pub struct Flags {
     /// The numbers in a CSV file have a decimal comma, as in `1.234,5`.
     #[arg(long)]
     pub decimal_comma: bool,
+    /// The numbers in a CSV file have a decimal point, as in `1,234.5`.
+    #[arg(long)]
+    pub decimal_point: bool,
     /// Types of CSV columns: `float`, `integer`, `unsigned`, `boolean`, `string` or `ignore`.
     #[arg(long, value_name = "A=TYPE,B=TYPE", default_value = "")]
     pub types: String,

@@ -21,6 +21,7 @@ impl Plan {
             let clock = if is_detected { " and any time of day" } else { "" };
             lines.push(format!("Time: {}{clock}, as in {cell}", format.flag()));
         }
+        lines.push(format!("Decimal mark: {}", if self.options.decimal_comma { "comma" } else { "point" }));
         lines.extend(self.zone.iter().map(|zone| format!("Zone: {zone}")));
         if self.options.zone.is_some() && self.zone.is_none() {
             lines.push("note: -zone has no effect, because no time is a local time".to_owned());

@@ -20,6 +20,7 @@ pub struct Flags<'a> {
     pub zone: &'a str,
     pub skip: Option<u64>,
     pub decimal_comma: bool,
+    pub decimal_point: bool,
     pub types: &'a str,
     pub keep_last: bool,
 }
@@ -35,6 +36,7 @@ pub struct Options {
     pub(crate) zone: Option<TimeZone>,
     pub(crate) skip: Option<u64>,
     pub(crate) decimal_comma: bool,
+    pub(crate) decimal_point: bool,
     /// A column without a type is ignored.
     pub(crate) types: Vec<(String, Option<FieldType>)>,
     pub(crate) keep_last: bool,
@@ -42,6 +44,9 @@ pub struct Options {
 
 impl Options {
     pub fn parse(flags: &Flags<'_>) -> Result<Self> {
+        if flags.decimal_comma && flags.decimal_point {
+            return Err(Error::refusal("give either -decimal-comma or -decimal-point"));
+        }
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let options = Self {
             measurement: given(flags.measurement),
@@ -52,6 +57,7 @@ impl Options {
             zone: given(flags.zone).map(|name| TimeZone::parse(&name)).transpose()?,
             skip: flags.skip,
             decimal_comma: flags.decimal_comma,
+            decimal_point: flags.decimal_point,
             types: split_list(flags.types)?.iter().map(|entry| parse_type(entry)).collect::<Result<_>>()?,
             keep_last: flags.keep_last,
         };

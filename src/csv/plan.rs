@@ -82,7 +82,7 @@ impl Plan {
             format.map(|format| format.flag()),
             unit.map(|unit| unit.flag()),
             options.zone.as_ref().map(|zone| flag("zone", &zone.name)),
-            options.decimal_comma.then(|| "-decimal-comma".to_owned()),
+            Some(if options.decimal_comma { "-decimal-comma" } else { "-decimal-point" }.to_owned()),
             (!types.is_empty()).then(|| list_flag("types", types)),
             options.keep_last.then(|| "-keep-last".to_owned()),
         ];

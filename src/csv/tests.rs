@@ -26,6 +26,7 @@ fn options(text: &str) -> Result<Options, Error> {
             "zone" => flags.zone = value,
             "skip" => flags.skip = value.parse().ok(),
             "decimal-comma" => flags.decimal_comma = true,
+            "decimal-point" => flags.decimal_point = true,
             "types" => flags.types = value,
             "keep-last" => flags.keep_last = true,
             _ => assert!(["path", "database"].contains(&name), "{name}"),
@@ -256,11 +257,18 @@ fn types_come_from_flags_the_server_or_all_cells() {
 #[test]
 fn decimal_mark_is_never_guessed() {
     check("time;a;b\n@;1.234,5;1.234", "-m m -decimal-comma", &["m a=1234.5,b=1234 @"]);
-    check("time;a;b\n@;1,234.5;1.234", "-m m", &["m a=1234.5,b=1.234 @"]);
+    check("time;a;b\n@;1,234.5;1.234", "-m m -decimal-point", &["m a=1234.5,b=1.234 @"]);
     check("time,a\n@,1.234", "-m m", &["m a=1.234 @"]);
-    check("time;a\n@;1,234", "-m m -types a=float", &["m a=1234 @"]);
-    refused("time\ta\n@\t1.234", "-m m", &["-decimal-comma if"]);
-    refused("time,a\n@,\"381,000\"", "-m m", &["-decimal-comma if"]);
+    check("time;a\n@;1,234", "-m m -decimal-point", &["m a=1234 @"]);
+    refused("time;a\n@;381,000\n@;n/a", "-m m -types a=float", &["-decimal-comma or"]);
+    refused("time;a\n@;1.234", "-m m -types a=float", &["-decimal-comma or"]);
+    refused("time;a;version\n@;1.234;1.5\n@;987;1.5", "-m m", &["-decimal-comma or"]);
+    refused("time;a;version\n@;1.234;1.5\n@;2,5;1.5", "-m m", &["but \"2,5\" in line 3"]);
+    refused("time;a\n@;1,5", "-m m -decimal-point", &["replace -decimal-point"]);
+    refused("", "-decimal-point -decimal-comma", &["either"]);
+    assert!(mapping("time;a\n@;1,5", "-m m -decimal-comma").contains("Decimal mark: comma"));
+    refused("time\ta\n@\t1.234", "-m m", &["-decimal-comma or"]);
+    refused("time,a\n@,\"381,000\"", "-m m", &["-decimal-comma or"]);
     refused("time;a\n@;1,5", "-m m -types a=float", &["add -decimal-comma"]);
     refused("time;a\n@;0.196", "-m m -decimal-comma", &["omit -decimal-comma"]);
 }

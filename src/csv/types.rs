@@ -7,7 +7,7 @@ use tidemark_model::FieldType;
 
 use crate::cell::Shape::{self, *};
 use crate::cell::check_key;
-use crate::error::{Example, excerpt};
+use crate::error::excerpt;
 use crate::options::{Options, list_flag};
 use crate::row::Role;
 use crate::targets::{Origin, Target};
@@ -96,30 +96,35 @@ fn check_tags(targets: &[Target], options: &Options) -> Option<String> {
     })
 }
 
+/// Any column can contradict a decimal mark, but only its own cells confirm one: `1.5` may be a version.
 fn check_decimal_mark(targets: &[Target], options: &Options, separator: u8) -> Option<String> {
-    let find = |shape: Shape, is_open: fn(Origin) -> bool| -> Option<(&Target, &Example)> {
-        let is_numeric = |role| {
-            matches!(role, Role::Field(Some(FieldType::Float | FieldType::Integer | FieldType::Unsigned)))
-        };
-        let mut numeric = targets.iter().filter(|target| is_numeric(target.role) && is_open(target.origin));
-        numeric.find_map(|target| Some((target, target.example(&[shape])?)))
+    let is_numeric = |target: &&Target| {
+        matches!(target.role, Role::Field(Some(FieldType::Float | FieldType::Integer | FieldType::Unsigned)))
     };
-    let point = find(Point, |_| true);
-    if options.decimal_comma {
-        return point.map(|(_, number)| format!("{number} has a decimal point: omit -decimal-comma"));
+    let numeric = || targets.iter().filter(is_numeric);
+    let find = |shape: Shape| numeric().find_map(|target| target.example(&[shape]));
+    match (find(Point), find(Comma)) {
+        (Some(point), Some(comma)) => Some(format!(
+            "{point} has a decimal point, but {comma} has a decimal comma: correct one, or make its column a \
+             string with -types"
+        )),
+        (Some(number), _) if options.decimal_comma => {
+            Some(format!("{number} has a decimal point: omit -decimal-comma"))
+        }
+        _ if options.decimal_comma => None,
+        (_, Some(number)) if options.decimal_point => {
+            Some(format!("{number} has a decimal comma: replace -decimal-point with -decimal-comma"))
+        }
+        _ if options.decimal_point => None,
+        (_, Some(number)) => Some(format!("{number} has a decimal comma: add -decimal-comma")),
+        (_, None) => {
+            let number = numeric().find_map(|target| {
+                // Spreadsheets that write decimal commas do not separate cells by commas.
+                let has_point =
+                    separator == b',' || target.origin == Origin::File || target.example(&[Point]).is_some();
+                target.example(if has_point { &[CommaOrGroup] } else { &[CommaOrGroup, PointOrGroup] })
+            })?;
+            Some(format!("the decimal mark of {number} is not certain: add -decimal-comma or -decimal-point"))
+        }
     }
-    if let (None, Some((_, number))) = (point, find(Comma, |_| true)) {
-        return Some(format!("{number} has a decimal comma: add -decimal-comma"));
-    }
-    // Spreadsheets that write decimal commas do not separate cells by commas.
-    let may_group = point.is_none() && separator != b',';
-    let (target, number) = find(CommaOrGroup, |origin| origin != Origin::Flag).or_else(|| {
-        find(PointOrGroup, |origin| matches!(origin, Origin::Server | Origin::Cells)).filter(|_| may_group)
-    })?;
-    let Role::Field(Some(field_type)) = target.role else { return None };
-    Some(format!(
-        "the decimal mark of {number} is not certain: add -decimal-comma if it is a comma, or {} if it is a \
-         point",
-        types_flag(target, field_type.name())
-    ))
 }

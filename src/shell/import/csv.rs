@@ -38,6 +38,7 @@ pub(crate) fn given_flags(flags: &Flags) -> impl Iterator<Item = &'static str> {
         ("-zone", !flags.zone.is_empty()),
         ("-skip", flags.skip.is_some()),
         ("-decimal-comma", flags.decimal_comma),
+        ("-decimal-point", flags.decimal_point),
         ("-types", !flags.types.is_empty()),
         ("-keep-last", flags.keep_last),
         ("-dry-run", flags.dry_run),
@@ -131,6 +132,7 @@ fn parse_options(flags: &Flags, precision: Option<Precision>) -> Result<Options>
         zone: &flags.zone,
         skip: flags.skip,
         decimal_comma: flags.decimal_comma,
+        decimal_point: flags.decimal_point,
         types: &flags.types,
         keep_last: flags.keep_last,
     });
