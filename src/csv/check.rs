@@ -15,7 +15,7 @@ use crate::options::{Options, flag, list_flag};
 use crate::order::Order;
 use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
-use crate::row::{Role, Row, Table, TimeCache};
+use crate::row::{Column, Role, Row, Table, TimeCache};
 use crate::tables::Tables;
 use crate::targets::{Binding, Catalog, Schema, Targets};
 use crate::time_detector::TimeDetector;
@@ -39,6 +39,7 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     let time_format = survey.detector.finish(&mut survey.needs);
     survey.check_interval(time_format.as_ref().map(|(format, _)| format));
     types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
+    survey.check_name_column();
     survey.check_named_columns();
     if !survey.needs.is_empty() {
         return Err(refusal(survey.needs));
@@ -231,6 +232,21 @@ impl<'a> Survey<'a> {
                 excerpt(first),
                 Example::new(row.record.first_line, name),
                 list_flag("tags", [&row.table.columns[column].name])
+            ));
+        }
+    }
+
+    /// Checks that `-measurement` does not drop a column of a plain file that happens to be called `name`.
+    fn check_name_column(&mut self) {
+        let (Some(table), Some(name)) = (&self.table, &self.replaced) else { return };
+        let is_name = |column: &&Column| column.name == "name";
+        let may_be_plain = !table.is_annotated
+            && table.columns.iter().all(|column| column.role != Role::TagList)
+            && table.columns.iter().filter(is_name).map(|column| column.role).eq([Role::Measurement]);
+        if may_be_plain && !self.has_measurement_need && self.options.measurement.as_ref() != Some(name) {
+            self.needs.push(format!(
+                "-measurement would replace {} in column \"name\": add -tags name or -types name=ignore",
+                excerpt(name)
             ));
         }
     }

@@ -1,6 +1,7 @@
 //! Describes a plan to the user.
 
 use crate::error::excerpt;
+use crate::options::Options;
 use crate::plan::Plan;
 use crate::row::Role;
 use crate::targets::{Origin, Target};
@@ -31,7 +32,7 @@ impl Plan {
             if measurement.replace(&target.measurement) != Some(&target.measurement) {
                 lines.push(format!("Measurement {}:", excerpt(&target.measurement)));
             }
-            lines.push(format!("  {}: {}", excerpt(&target.name), describe(target)));
+            lines.push(format!("  {}: {}", excerpt(&target.name), describe(target, &self.options)));
         }
         if targets.len() > COLUMNS_MAX {
             lines.push(format!("  and {} more columns", targets.len() - COLUMNS_MAX));
@@ -42,8 +43,9 @@ impl Plan {
     }
 }
 
-fn describe(target: &Target) -> String {
+fn describe(target: &Target, options: &Options) -> String {
     let role = match target.role {
+        Role::Measurement if options.measurement.is_some() => "left out, replaced by -measurement",
         Role::Measurement => "measurement",
         Role::Time => "time",
         Role::Tag | Role::LikelyTag => "tag",

@@ -293,6 +293,14 @@ fn time_format_cannot_skip_a_unit() {
 }
 
 #[test]
+fn measurement_flag_does_not_drop_a_column() {
+    refused("name,time,v\nAlice,@,1", "-m m", &["-tags name or -types name=ignore"]);
+    check("name,time,v\nAlice,@,1", "-m m -types name=ignore", &["m v=1 @"]);
+    check("name,time,v\nm,@,1", "-m m", &["m v=1 @"]);
+    assert!(mapping("name,tags,time,v\na,,@,1", "-m m").contains("replaced by -measurement"));
+}
+
+#[test]
 fn rows_that_would_lose_values_are_refused() {
     check("time,a,b\n@,1,\n@,,2\n@,1.0,2", "-m m", &["m a=1 @", "m b=2 @", "m a=1.0,b=2 @"]);
     check("time,a\n@,1\n@,2", "-m m -keep-last", &["m a=1 @", "m a=2 @"]);
