@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use crate::annotations::Annotations;
 use crate::error::{Error, Result};
-use crate::header::{Header, is_flux, own_time_column};
+use crate::header::{Header, is_flux, is_time_name, own_time_column};
 use crate::options::Options;
 use crate::records::{Dialect, Record, Records, split_annotation};
 use crate::row::{Row, Table};
@@ -47,13 +47,63 @@ impl<'a> Tables<'a> {
                     let header = Header { record: header, annotations, first_row: record, options, text };
                     self.table = Some(Rc::new(header.table()?));
                 }
+                if self.table.as_ref().is_some_and(|table| names_columns(Row { record, table })) {
+                    if record.cells().map(bare_name).eq(header.cells().map(bare_name)) {
+                        continue;
+                    }
+                    return Err(Error::refusal(format!(
+                        "line {} is a header that differs from line {}: split the file there",
+                        record.first_line, header.first_line
+                    )));
+                }
                 return Ok(self.table.as_ref().map(|table| Row { record: &self.records.record, table }));
             } else if self.header.as_ref().is_none_or(|header| !header.has_same_cells(record)) {
                 (self.header, self.table) = (Some(record.clone()), None);
             }
         }
-        Ok(None)
+        self.check_end().map(|()| None)
     }
+
+    /// Checks that a file without rows is an empty result, and not data that was skipped or misread.
+    fn check_end(&self) -> Result {
+        let is_time = |name: &str| is_time_name(name) || self.options.time.iter().any(|it| it == name.trim());
+        match &self.header {
+            None if self.options.skip > Some(0) => Err(Error::refusal("-skip leaves no lines: lower it")),
+            Some(header)
+                if self.table.is_none()
+                    && !self.is_annotated
+                    && !is_flux(header)
+                    && !header.cells().any(is_time) =>
+            {
+                Err(Error::refusal(format!(
+                    "the file has no rows after line {}, which is not a header with a time column: add a \
+                     header, or check -skip and -time",
+                    header.first_line
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns a cell without spaces, and without the byte order mark of a file that was appended.
+fn bare_name(cell: &str) -> &str {
+    cell.trim_start_matches('\u{feff}').trim().trim_matches('"')
+}
+
+/// Returns whether a row has the name of a time column, and a name in place of its time.
+fn names_columns(row: Row<'_>) -> bool {
+    let Some(&column) = row.table.time_columns.first() else { return false };
+    let (time, columns) = (row.cell(column), &row.table.columns);
+    if time.starts_with(|char: char| char.is_ascii_digit()) {
+        return false;
+    }
+    let is_time = |name: &str| {
+        is_time_name(name) || !name.is_empty() && name.eq_ignore_ascii_case(&columns[column].name)
+    };
+    let is_name = !time.contains(|char: char| char.is_ascii_digit())
+        || columns.iter().any(|column| column.name == bare_name(time));
+    is_name && row.record.cells().map(bare_name).any(is_time)
 }
 
 /// Returns whether a record repeats or replaces the current header.

@@ -301,6 +301,25 @@ fn measurement_flag_does_not_drop_a_column() {
 }
 
 #[test]
+fn second_header_must_repeat_the_first() {
+    for header in ["time,b,a", "b,time,a", "\u{feff}Timestamp,b,a", "time,b"] {
+        refused(&format!("time,a,b\n@,1,100\n{header}\n@,100,1"), "-m m", &["line 3 is a header"]);
+    }
+    check("time,a\n@,1\n\u{feff}time,a\n@,1", "-m m", &["m a=1 @", "m a=1 @"]);
+    check("time;s\nJan 25, 2024;time", "-m m -zone UTC -tags ''", &["m s=\"time\" @"]);
+}
+
+#[test]
+fn file_without_rows_needs_a_header() {
+    check("time,v\n", "-m m", &[]);
+    check("Datum,v\n", "-m m -time Datum", &[]);
+    refused("@,1\n", "-m m", &["no rows"]);
+    refused("foo bar baz\n", "-m m", &["no rows"]);
+    refused("time,v\n1700000000,1\n", "-m m -skip 1", &["no rows"]);
+    refused("time,v\n1700000000,1\n", "-m m -skip 2", &["-skip"]);
+}
+
+#[test]
 fn rows_that_would_lose_values_are_refused() {
     check("time,a,b\n@,1,\n@,,2\n@,1.0,2", "-m m", &["m a=1 @", "m b=2 @", "m a=1.0,b=2 @"]);
     check("time,a\n@,1\n@,2", "-m m -keep-last", &["m a=1 @", "m a=2 @"]);
