@@ -81,6 +81,7 @@ impl Header<'_> {
                 .iter()
                 .any(|it| it.is_grouped || !it.data_type.is_empty()),
             has_apostrophes,
+            is_padded: self.record.len() > 1 && self.record.cells().skip(1).all(|name| name.starts_with(' ')),
             preamble: self.annotations.preamble(self.record).into(),
             columns,
             needs,

@@ -144,6 +144,10 @@ impl<'a> Records<'a> {
     }
 
     fn is_comment(&self, line: &str) -> bool {
+        // A spreadsheet quotes the comments of a rejects file.
+        if line.starts_with("\"# error: ") || line.starts_with("\"#? ") {
+            return true;
+        }
         if !line.starts_with('#') {
             return declared_separator(line.as_bytes()).is_some();
         }

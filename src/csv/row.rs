@@ -57,6 +57,8 @@ pub(crate) struct Table {
     pub is_annotated: bool,
     /// True for the console's download, which puts an apostrophe before text that resembles a number.
     pub has_apostrophes: bool,
+    /// True if a space follows each separator of the header. Text then starts after such spaces.
+    pub is_padded: bool,
     /// The annotations and the header, as they are in the file.
     pub preamble: Rc<str>,
     /// The flags that are missing. The table assumes them, so that a check can go on to find others.
@@ -82,6 +84,7 @@ impl<'a> Row<'a> {
     #[inline]
     pub(crate) fn text(self, column: usize) -> Cow<'a, str> {
         let cell = self.cell(column);
+        let cell = if self.table.is_padded { cell.trim_start_matches(' ') } else { cell };
         if self.table.has_apostrophes { without_apostrophe(cell) } else { cell.into() }
     }
 

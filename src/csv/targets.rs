@@ -238,7 +238,7 @@ fn split_tags(list: &str, mut visit: impl FnMut(&str, &str) -> Result<(), Mismat
         let bytes = list.as_bytes();
         (from..bytes.len()).find(|at| bytes[*at] == mark && bytes[..*at].last() != Some(&b'\\'))
     }
-    let mut start = 0;
+    let (mut start, mut previous) = (0, "=");
     while start < list.len() {
         let equals = find(list, start, b'=').ok_or(Mismatch("is not a list of tags"))?;
         // The value ends at the last comma before the next key.
@@ -251,8 +251,20 @@ fn split_tags(list: &str, mut visit: impl FnMut(&str, &str) -> Result<(), Mismat
                 }
             }
         }
+        if start > 0 && is_out_of_order(previous, &list[start..=equals]) {
+            return Err(Mismatch(
+                "has unsorted keys, so a value may have a comma: export with -format flatcsv",
+            ));
+        }
+        previous = &list[start..=equals];
         visit(&list[start..equals], &list[equals + 1..end])?;
         start = end + 1;
     }
     Ok(())
+}
+
+/// Returns whether two keys, each with its `=`, are sorted neither as text nor by their names.
+fn is_out_of_order(first: &str, second: &str) -> bool {
+    let name = |key: &str| unescape_tag(&key.as_bytes()[..key.len() - 1]).to_vec();
+    first > second && name(first) > name(second)
 }

@@ -320,15 +320,24 @@ fn file_without_rows_needs_a_header() {
 }
 
 #[test]
+fn tag_values_are_neither_split_nor_padded() {
+    check("name,tags,time,v\nm,\"host=c,d=e\",@,1", "", &["line 2, column \"tags\""]);
+    check("name,tags,time,v\nm,\"a=1,a1=2\",@,1\nm,\"a1=2,a=1\",@,1", "", &["m,a=1,a1=2 ", "m,a1=2,a=1 "]);
+    check("time, room, v\n@, a, 77", "-m m -tags room", &["m,room=a v=77 @"]);
+    check("time,room,v\n@, a,77", "-m m -tags room", &["m,room=\\ a v=77 @"]);
+}
+
+#[test]
+fn rejects_can_be_saved_by_a_spreadsheet() {
+    check("time,v\n\"# error: line 2, column \"\"v\"\"\",\n@,1", "-m m", &["m v=1 @"]);
+}
+
+#[test]
 fn rows_that_would_lose_values_are_refused() {
     check("time,a,b\n@,1,\n@,,2\n@,1.0,2", "-m m", &["m a=1 @", "m b=2 @", "m a=1.0,b=2 @"]);
     check("time,a\n@,1\n@,2", "-m m -keep-last", &["m a=1 @", "m a=2 @"]);
     refused("time,a\n@,1\n@,2", "-m m", &["lines 2 and 3"]);
-    refused(
-        "name,tags,time,a,b\nm,\"x=1,y=2\",@,1,1\nname,tags,time,a\nm,\"y=2,x=1\",@,2",
-        "",
-        &["lines 2 and 4"],
-    );
+    refused("name,tags,time,a,b\nm,\"x=p,y=q\",@,1,1\nname,y,x,time,a\nm,q,p,@,2", "", &["lines 2 and 4"]);
 }
 
 #[test]
