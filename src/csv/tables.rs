@@ -73,7 +73,7 @@ impl<'a> Tables<'a> {
                 if self.table.is_none()
                     && !self.is_annotated
                     && !is_flux(header)
-                    && !header.cells().any(is_time) =>
+                    && !header.cells().chain(any_cells(header)).any(is_time) =>
             {
                 Err(Error::refusal(format!(
                     "the file has no rows after line {}, which is not a header with a time column: add a \
@@ -84,6 +84,11 @@ impl<'a> Tables<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// Splits a record at every separator, because a single line does not show which one the file uses.
+fn any_cells(record: &Record) -> impl Iterator<Item = &str> {
+    record.raw.split([',', ';', '|', '\t']).map(bare_name)
 }
 
 /// Returns a cell without spaces, and without the byte order mark of a file that was appended.
