@@ -107,8 +107,9 @@ pub(crate) fn run(
         }
         _ => Ok(()),
     };
-    let result =
-        if exists { Ok(()) } else { create() }.and_then(|()| write(path, &input, &plan, &mut writer));
+    // `exists` is also true if the user may not know, so it cannot decide this.
+    let created = if flags.newdb.is_empty() { Ok(()) } else { create() };
+    let result = created.and_then(|()| write(path, &input, &plan, &mut writer));
     if writer.rejects.is_some() && writer.position.failed > 0 {
         let flags = plan.flags_for_rejects(&flags.rejects, &database, &flags.rp);
         writer.warn(&format!(

@@ -96,6 +96,8 @@ fn user_who_may_only_write_can_import() {
         0,
         &["without READ", "Processed 1 inserts"],
     );
+    let flags = "-username w -password p -format csv -newdb other";
+    check(&import_file(&node, "name,time,v\nm,1700000000,1\n", flags), 1, &["failed to create the database"]);
 }
 
 #[test]
