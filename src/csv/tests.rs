@@ -26,6 +26,7 @@ fn options(text: &str) -> Result<Options, Error> {
             "zone" => flags.zone = value,
             "skip" => flags.skip = value.parse().ok(),
             "decimal-comma" => flags.decimal_comma = true,
+            "decimal-point" => flags.decimal_point = true,
             "types" => flags.types = value,
             "keep-last" => flags.keep_last = true,
             _ => assert!(["path", "database"].contains(&name), "{name}"),
@@ -87,6 +88,10 @@ fn refused(text: &str, flags: &str, expected: &[&str]) {
     let causes = import(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap_err();
     let matches = expected.iter().all(|part| causes.iter().any(|it| it.contains(part)));
     assert!(matches && causes.len() == expected.len(), "{causes:#?} is not {expected:#?}");
+}
+
+fn mapping(text: &str, flags: &str) -> String {
+    plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().mapping().join("\n")
 }
 
 #[test]
@@ -252,13 +257,79 @@ fn types_come_from_flags_the_server_or_all_cells() {
 #[test]
 fn decimal_mark_is_never_guessed() {
     check("time;a;b\n@;1.234,5;1.234", "-m m -decimal-comma", &["m a=1234.5,b=1234 @"]);
-    check("time;a;b\n@;1,234.5;1.234", "-m m", &["m a=1234.5,b=1.234 @"]);
+    check("time;a;b\n@;1,234.5;1.234", "-m m -decimal-point", &["m a=1234.5,b=1.234 @"]);
     check("time,a\n@,1.234", "-m m", &["m a=1.234 @"]);
-    check("time;a\n@;1,234", "-m m -types a=float", &["m a=1234 @"]);
-    refused("time\ta\n@\t1.234", "-m m", &["-decimal-comma if"]);
-    refused("time,a\n@,\"381,000\"", "-m m", &["-decimal-comma if"]);
+    check("time;a\n@;1,234", "-m m -decimal-point", &["m a=1234 @"]);
+    refused("time;a\n@;381,000\n@;n/a", "-m m -types a=float", &["-decimal-comma or"]);
+    refused("time;a\n@;1.234", "-m m -types a=float", &["-decimal-comma or"]);
+    refused("time;a;version\n@;1.234;1.5\n@;987;1.5", "-m m", &["-decimal-comma or"]);
+    refused("time;a;version\n@;1.234;1.5\n@;2,5;1.5", "-m m", &["but \"2,5\" in line 3"]);
+    refused("time;a\n@;1,5", "-m m -decimal-point", &["replace -decimal-point"]);
+    refused("", "-decimal-point -decimal-comma", &["either"]);
+    assert!(mapping("time;a\n@;1,5", "-m m -decimal-comma").contains("Decimal mark: comma"));
+    refused("time\ta\n@\t1.234", "-m m", &["-decimal-comma or"]);
+    refused("time,a\n@,\"381,000\"", "-m m", &["-decimal-comma or"]);
     refused("time;a\n@;1,5", "-m m -types a=float", &["add -decimal-comma"]);
     refused("time;a\n@;0.196", "-m m -decimal-comma", &["omit -decimal-comma"]);
+}
+
+#[test]
+fn interval_is_not_read_as_an_offset() {
+    let flags = "-m m -zone Europe/Berlin";
+    for time in ["00:00-00:15", "10:00-11:00", "23:45-00:00", "20:00:00-21:00", "10:00:00-10:15"] {
+        refused(&format!("Zeit;v\n25.01.2024 {time};1"), flags, &["-time-format %d.%m.%Y%z"]);
+    }
+    refused("d;t;v\n25.01.2024;08:00-09:00;1", "-m m -time d,t", &["interval"]);
+    refused("t;v\n25.01.2024 08:00-09:00;1", "-m m -time-format %d.%m.%Y %H:%M", &["interval"]);
+    check("t;v\n25.01.2024 01:00-05:00;1", "-m m -time-format %d.%m.%Y%z", &["m v=1 2024-01-25T06:00:00"]);
+    check("time,v\n2024-01-24T20:30:00-03:30,1", "-m m", &["m v=1 @"]);
+    assert!(mapping("time,v\n@,1", flags).contains("-zone has no effect"));
+}
+
+#[test]
+fn time_format_cannot_skip_a_unit() {
+    refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %M:%S", &["%M needs %H"]);
+    refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %H:%S", &["%S needs %M"]);
+}
+
+#[test]
+fn measurement_flag_does_not_drop_a_column() {
+    refused("name,time,v\nAlice,@,1", "-m m", &["-tags name or -types name=ignore"]);
+    check("name,time,v\nAlice,@,1", "-m m -types name=ignore", &["m v=1 @"]);
+    check("name,time,v\nm,@,1", "-m m", &["m v=1 @"]);
+    assert!(mapping("name,tags,time,v\na,,@,1", "-m m").contains("replaced by -measurement"));
+}
+
+#[test]
+fn second_header_must_repeat_the_first() {
+    for header in ["time,b,a", "b,time,a", "\u{feff}Timestamp,b,a", "time,b"] {
+        refused(&format!("time,a,b\n@,1,100\n{header}\n@,100,1"), "-m m", &["line 3 is a header"]);
+    }
+    check("time,a\n@,1\n\u{feff}time,a\n@,1", "-m m", &["m a=1 @", "m a=1 @"]);
+    check("time;s\nJan 25, 2024;time", "-m m -zone UTC -tags ''", &["m s=\"time\" @"]);
+}
+
+#[test]
+fn file_without_rows_needs_a_header() {
+    check("time,v\n", "-m m", &[]);
+    check("Datum,v\n", "-m m -time Datum", &[]);
+    refused("@,1\n", "-m m", &["no rows"]);
+    refused("foo bar baz\n", "-m m", &["no rows"]);
+    refused("time,v\n1700000000,1\n", "-m m -skip 1", &["no rows"]);
+    refused("time,v\n1700000000,1\n", "-m m -skip 2", &["-skip"]);
+}
+
+#[test]
+fn tag_values_are_neither_split_nor_padded() {
+    check("name,tags,time,v\nm,\"host=c,d=e\",@,1", "", &["line 2, column \"tags\""]);
+    check("name,tags,time,v\nm,\"a=1,a1=2\",@,1\nm,\"a1=2,a=1\",@,1", "", &["m,a=1,a1=2 ", "m,a1=2,a=1 "]);
+    check("time, room, v\n@, a, 77", "-m m -tags room", &["m,room=a v=77 @"]);
+    check("time,room,v\n@, a,77", "-m m -tags room", &["m,room=\\ a v=77 @"]);
+}
+
+#[test]
+fn rejects_can_be_saved_by_a_spreadsheet() {
+    check("time,v\n\"# error: line 2, column \"\"v\"\"\",\n@,1", "-m m", &["m v=1 @"]);
 }
 
 #[test]
@@ -266,11 +337,7 @@ fn rows_that_would_lose_values_are_refused() {
     check("time,a,b\n@,1,\n@,,2\n@,1.0,2", "-m m", &["m a=1 @", "m b=2 @", "m a=1.0,b=2 @"]);
     check("time,a\n@,1\n@,2", "-m m -keep-last", &["m a=1 @", "m a=2 @"]);
     refused("time,a\n@,1\n@,2", "-m m", &["lines 2 and 3"]);
-    refused(
-        "name,tags,time,a,b\nm,\"x=1,y=2\",@,1,1\nname,tags,time,a\nm,\"y=2,x=1\",@,2",
-        "",
-        &["lines 2 and 4"],
-    );
+    refused("name,tags,time,a,b\nm,\"x=p,y=q\",@,1,1\nname,y,x,time,a\nm,q,p,@,2", "", &["lines 2 and 4"]);
 }
 
 #[test]

@@ -38,6 +38,7 @@ pub(crate) fn given_flags(flags: &Flags) -> impl Iterator<Item = &'static str> {
         ("-zone", !flags.zone.is_empty()),
         ("-skip", flags.skip.is_some()),
         ("-decimal-comma", flags.decimal_comma),
+        ("-decimal-point", flags.decimal_point),
         ("-types", !flags.types.is_empty()),
         ("-keep-last", flags.keep_last),
         ("-dry-run", flags.dry_run),
@@ -106,8 +107,9 @@ pub(crate) fn run(
         }
         _ => Ok(()),
     };
-    let result =
-        if exists { Ok(()) } else { create() }.and_then(|()| write(path, &input, &plan, &mut writer));
+    // `exists` is also true if the user may not know, so it cannot decide this.
+    let created = if flags.newdb.is_empty() { Ok(()) } else { create() };
+    let result = created.and_then(|()| write(path, &input, &plan, &mut writer));
     if writer.rejects.is_some() && writer.position.failed > 0 {
         let flags = plan.flags_for_rejects(&flags.rejects, &database, &flags.rp);
         writer.warn(&format!(
@@ -131,6 +133,7 @@ fn parse_options(flags: &Flags, precision: Option<Precision>) -> Result<Options>
         zone: &flags.zone,
         skip: flags.skip,
         decimal_comma: flags.decimal_comma,
+        decimal_point: flags.decimal_point,
         types: &flags.types,
         keep_last: flags.keep_last,
     });
