@@ -14,6 +14,7 @@ use super::line_output::{LineOutput, write_error};
 use super::options::{Format, Options};
 use super::pieces::{Piece, TimesSeen, read_in_pieces};
 use super::report::Report;
+use super::series_filter::TagSample;
 use super::server::{Database, Policy, Server};
 use crate::error::{Error, Result};
 use crate::export_file::ExportFile;
@@ -124,8 +125,8 @@ fn export_policy(
             false => vec![time.clone()],
         };
         for range in ranges {
-            let tag_keys = || server.first_column(&format!("SHOW TAG KEYS ON {quoted} FROM {from}"));
-            read_in_pieces(Piece::new(range, CHUNK_ROWS), out, tag_keys, |piece, out, seen| {
+            let list_tags = |sample: &mut TagSample<'_>| server.sample_tags(&quoted, &from, sample);
+            read_in_pieces(Piece::new(range, CHUNK_ROWS), out, list_tags, |piece, out, seen| {
                 measurement.export_rows(server, piece, out, seen)
             })?;
         }
@@ -136,7 +137,7 @@ fn export_policy(
     Ok(())
 }
 
-/// Returns the part of `time` in each shard group of a retention policy that overlaps it.
+/// Cuts `time` at the start of each shard group of a retention policy.
 fn shard_groups(
     server: &Server<'_>,
     database: &Database,
@@ -146,20 +147,26 @@ fn shard_groups(
     let groups = server.rows("SHOW SHARD GROUPS").map_err(|error| {
         error.context("exporting a field that has more than one type requires admin privileges")
     })?;
-    // The first and the last group may reach beyond the range of `i64`.
-    let nanoseconds = |text: String| {
-        let time = DateTime::parse_from_rfc3339(&text)
-            .map_err(|_| Error::from(format!("SHOW SHARD GROUPS returned an invalid time: {text}")))?;
-        let beyond = if time.timestamp() < 0 { i64::MIN } else { i64::MAX };
-        Result::<_>::Ok(time.timestamp_nanos_opt().unwrap_or(beyond))
-    };
-    let mut ranges = Vec::new();
+    let mut starts = BTreeSet::new();
     for row in groups.iter().filter(|row| row.text(1) == database.name && row.text(2) == policy.name) {
-        let (first, last) = (nanoseconds(row.text(3))?, nanoseconds(row.text(4))?.saturating_sub(1));
-        ranges.push(first.max(*time.start())..=last.min(*time.end()));
+        let text = row.text(3);
+        let start = DateTime::parse_from_rfc3339(&text)
+            .map_err(|_| Error::from(format!("SHOW SHARD GROUPS returned an invalid time: {text}")))?;
+        // The first group may start before the range of `i64`.
+        starts.extend(start.timestamp_nanos_opt());
     }
-    ranges.retain(|range| !range.is_empty());
-    Ok(ranges)
+    Ok(cut(time, &starts))
+}
+
+/// Returns consecutive ranges that cover all of `time`, so that no point depends on the listing of groups.
+fn cut(time: &RangeInclusive<i64>, starts: &BTreeSet<i64>) -> Vec<RangeInclusive<i64>> {
+    let (mut ranges, mut first) = (Vec::new(), *time.start());
+    for &start in starts.iter().filter(|start| *start > time.start() && *start <= time.end()) {
+        ranges.push(first..=start - 1);
+        first = start;
+    }
+    ranges.push(first..=*time.end());
+    ranges
 }
 
 /// The names of the types that each field has in any shard group.
@@ -246,5 +253,16 @@ impl Measurement<'_> {
         let plan = server.first_column(&statement)?;
         let fields = plan.iter().find_map(|line| line.strip_prefix("AUXILIARY FIELDS: "));
         Ok(fields.and_then(|fields| fields.rsplit_once("::")).map(|(_, field_type)| field_type.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_of_shard_groups_cover_the_selected_time() {
+        assert_eq!(cut(&(0..=9), &[].into()), [0..=9]);
+        assert_eq!(cut(&(0..=9), &[-5, 0, 4, 9, 10].into()), [0..=3, 4..=8, 9..=9]);
     }
 }

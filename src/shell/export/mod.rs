@@ -10,6 +10,7 @@ mod options;
 mod parquet;
 mod pieces;
 mod report;
+mod series_filter;
 mod server;
 
 pub use self::line_protocol::{policy_statement, write_context};

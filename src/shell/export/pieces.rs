@@ -9,12 +9,13 @@ use std::time::Duration;
 use tidemark_cli::errln;
 use tidemark_influxql::quote_ident;
 
+use super::series_filter::{SeriesFilter, TagSample};
 use crate::error::{ErrorKind, Result};
 
 /// The times that a point can have.
 pub(super) const ALL_TIME: RangeInclusive<i64> = i64::MIN + 2..=i64::MAX - 1;
 
-/// Series are split by 4 bits of each of the last 8 characters of each tag.
+/// [`split_series`] tests 4 bits of each of the last 8 characters of each tag.
 pub const SPLITS_PER_TAG: usize = 32;
 
 /// The chunk size after even single rows have exceeded the memory limit, which shows that the series did.
@@ -25,12 +26,13 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 const RETRIES_MAX: u32 = 19;
 
+const UNSPLITTABLE: &str = "the export cannot split the query further, so raise the limit on the server";
+
 /// The rows that one query reads.
 #[derive(Debug, Clone)]
 pub(super) struct Piece {
     time: RangeInclusive<i64>,
-    /// Results of [`split_series`].
-    filters: Vec<String>,
+    filters: Vec<SeriesFilter>,
     pub chunk_rows: u64,
 }
 
@@ -66,7 +68,8 @@ impl Piece {
             (first > ALL_TIME.start()).then(|| format!(" AND time >= {first}")),
             (last < ALL_TIME.end()).then(|| format!(" AND time <= {last}")),
         ];
-        let terms = String::from_iter(bounds.iter().flatten().chain(&self.filters).map(String::as_str));
+        let filters = self.filters.iter().map(SeriesFilter::to_string);
+        let terms = String::from_iter(bounds.into_iter().flatten().chain(filters));
         terms.replacen(" AND", " WHERE", 1)
     }
 
@@ -80,40 +83,48 @@ impl Piece {
         })
     }
 
-    fn split_series(&self, tag_keys: &[String]) -> Option<Vec<Self>> {
-        (self.filters.len() < tag_keys.len() * SPLITS_PER_TAG).then(|| {
-            let with = |filter| Self { filters: [&self.filters[..], &[filter]].concat(), ..self.clone() };
-            split_series(tag_keys, self.filters.len()).map(with).into()
-        })
+    fn split_series(&self, list_tags: &impl Fn(&mut TagSample<'_>) -> Result) -> Result<Option<Vec<Self>>> {
+        let mut sample = TagSample::new(&self.filters);
+        list_tags(&mut sample)?;
+        let with = |filter| Self { filters: [&self.filters[..], &[filter]].concat(), ..self.clone() };
+        Ok(sample.split().map(|filters| filters.map(with).into()))
     }
 
     /// Returns smaller pieces that have the same rows, or `None` if nothing can avoid the limit.
-    fn split(self, limit: ErrorKind, seen: &TimesSeen, tag_keys: &[String]) -> Option<Vec<Self>> {
+    fn split(
+        self,
+        limit: ErrorKind,
+        seen: &TimesSeen,
+        list_tags: &impl Fn(&mut TagSample<'_>) -> Result,
+    ) -> Result<Option<Vec<Self>>> {
         match limit {
-            ErrorKind::TimeLimit => self.split_time(seen).or_else(|| self.split_series(tag_keys)),
+            ErrorKind::TimeLimit => match self.split_time(seen) {
+                None => self.split_series(list_tags),
+                halves => Ok(halves),
+            },
             ErrorKind::MemoryLimit if self.chunk_rows > 1 => {
-                Some(vec![Self { chunk_rows: self.chunk_rows.div_ceil(10), ..self }])
+                Ok(Some(vec![Self { chunk_rows: self.chunk_rows.div_ceil(10), ..self }]))
             }
             ErrorKind::MemoryLimit => Self { chunk_rows: CHUNK_ROWS_AFTER_SPLIT, ..self }.split(
                 ErrorKind::SeriesLimit,
                 seen,
-                tag_keys,
+                list_tags,
             ),
-            _ => self.split_series(tag_keys).or_else(|| self.split_time(seen)),
+            _ => Ok(self.split_series(list_tags)?.or_else(|| self.split_time(seen))),
         }
     }
 }
 
-/// Passes `first` to `read`, or smaller pieces if it exceeds a limit. `list_tag_keys` is called only then.
+/// Passes `first` to `read`, or smaller pieces if it exceeds a limit. `list_tags` is called only then.
 pub(super) fn read_in_pieces<D: Destination>(
     first: Piece,
     destination: &mut D,
-    list_tag_keys: impl Fn() -> Result<Vec<String>>,
+    list_tags: impl Fn(&mut TagSample<'_>) -> Result,
     mut read: impl FnMut(&Piece, &mut D, &mut TimesSeen) -> Result,
 ) -> Result {
     let is_limit =
         |kind| matches!(kind, ErrorKind::TimeLimit | ErrorKind::SeriesLimit | ErrorKind::MemoryLimit);
-    let (mut pieces, mut tag_keys) = (vec![first], None);
+    let mut pieces = vec![first];
     while let Some(piece) = pieces.pop() {
         let mut seen = TimesSeen::default();
         let result = retry_while_busy(|| match read(&piece, destination, &mut seen) {
@@ -126,11 +137,8 @@ pub(super) fn read_in_pieces<D: Destination>(
         });
         match result {
             Err(error) if is_limit(error.kind()) => {
-                let tag_keys = match &tag_keys {
-                    Some(tag_keys) => tag_keys,
-                    None => tag_keys.insert(list_tag_keys()?),
-                };
-                pieces.extend(piece.split(error.kind(), &seen, tag_keys).ok_or(error)?.into_iter().rev());
+                let parts = piece.split(error.kind(), &seen, &list_tags).map_err(|it| it.context(&error))?;
+                pieces.extend(parts.ok_or_else(|| error.advice(UNSPLITTABLE))?.into_iter().rev());
             }
             result => result?,
         }
@@ -191,12 +199,13 @@ mod tests {
     fn export(times: &[i64], kind: ErrorKind, is_over: impl Fn(&Piece, &[Row]) -> bool) -> Result {
         let all = Vec::from_iter((0..8).flat_map(|series| times.iter().map(move |time| (series, *time))));
         let (mut written, mut queries) = (Written::default(), 0);
-        let tag_keys = || Ok(vec!["k".to_owned()]);
-        read_in_pieces(Piece::new(ALL_TIME, 1_000), &mut written, tag_keys, |piece, written, seen| {
+        let list_tags = |sample: &mut TagSample<'_>| {
+            (0..8).for_each(|series| sample.add("k".to_owned(), series.to_string()));
+            Ok(())
+        };
+        read_in_pieces(Piece::new(ALL_TIME, 1_000), &mut written, list_tags, |piece, written, seen| {
             queries += 1;
-            let has_series = |series: u64| {
-                piece.filters.iter().zip(0..).all(|(it, bit)| it.contains("=~") == (series >> bit & 1 == 1))
-            };
+            let has_series = |series: u64| piece.filters.iter().all(|it| it.allows("k", &series.to_string()));
             let mut rows = all.clone();
             rows.retain(|(series, time)| has_series(*series) && piece.time.contains(time));
             rows.sort_by_key(|(series, _)| series ^ (queries % 8));
@@ -229,7 +238,9 @@ mod tests {
     #[test]
     fn limit_that_no_split_avoids_is_an_error() {
         for kind in [ErrorKind::TimeLimit, ErrorKind::SeriesLimit, ErrorKind::MemoryLimit, ErrorKind::Other] {
-            assert_eq!(export(&[1, 2], kind, |_, rows| !rows.is_empty()), Err(Error::new(kind, "limit")));
+            let error = Error::new(kind, "limit");
+            let expected = if kind == ErrorKind::Other { error } else { error.advice(UNSPLITTABLE) };
+            assert_eq!(export(&[1, 2], kind, |_, rows| !rows.is_empty()), Err(expected));
         }
     }
 

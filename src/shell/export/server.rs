@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use tidemark_influxql::quote_ident;
+use tidemark_influxql::{quote_ident, truncate_for_error};
 
 use super::options::Options;
 use super::pieces::retry_while_busy;
+use super::series_filter::TagSample;
 use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, RowVisitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::response::{Series, value_to_string};
@@ -67,8 +68,13 @@ impl<'a> Server<'a> {
             None => self.first_column("SHOW DATABASES")?,
             Some(name) => vec![name.clone()],
         };
-        let databases: Vec<_> =
-            names.into_iter().map(|name| self.database(name, options)).collect::<Result<_>>()?;
+        let list = |name| match self.database(name, options) {
+            Err(error) if options.database.is_none() => {
+                Err(error.advice("use -database to export only one database"))
+            }
+            database => database,
+        };
+        let databases: Vec<_> = names.into_iter().map(list).collect::<Result<_>>()?;
         match &options.measurement {
             Some(name) if databases.iter().all(|database| database.measurements.is_empty()) => {
                 Err(format!("measurement not found: {name}; SHOW MEASUREMENTS lists the names").into())
@@ -114,6 +120,7 @@ impl<'a> Server<'a> {
             wants_stored_types: true,
             ..QueryRequest::default()
         };
+        let statement = &truncate_for_error(statement.to_owned());
         let failed = |failure| request_error(failure).context(statement);
         let responses = self.connection.query(&request).map_err(failed)?;
         let (status, mut is_complete) = (responses.status(), false);
@@ -150,6 +157,19 @@ impl<'a> Server<'a> {
 
     pub(super) fn first_column(&self, statement: &str) -> Result<Vec<String>> {
         Ok(self.rows(statement)?.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// Adds the tags of a measurement to `sample`. `database` and `source` are quoted for InfluxQL.
+    pub(super) fn sample_tags(&self, database: &str, source: &str, sample: &mut TagSample<'_>) -> Result {
+        let statement =
+            format!("SHOW TAG VALUES ON {database} FROM {source} WITH KEY =~ /.*/{}", sample.condition());
+        retry_while_busy(|| {
+            self.stream(&statement, LISTING_CHUNK_ROWS, |series| {
+                let rows = series.values.into_iter().map(Row).filter(|row| is_selectable(&row.text(0)));
+                rows.for_each(|row| sample.add(row.text(0), row.text(1)));
+                Ok(())
+            })
+        })
     }
 
     /// Like [`stream`](Self::stream), but with exact types and bytes. Errors do not quote the statement.

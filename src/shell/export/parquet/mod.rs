@@ -142,7 +142,7 @@ impl Export<'_> {
             let read = read_in_pieces(
                 first,
                 &mut files,
-                || Ok(keys.selectable_tags()),
+                |sample| self.server.sample_tags(&quote_ident(path[0]), source, sample),
                 |piece, files, seen| {
                     let statement =
                         format!("SELECT {select_list} FROM {source}{} GROUP BY *", piece.condition());

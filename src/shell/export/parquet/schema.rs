@@ -66,10 +66,6 @@ impl Keys {
             format!("no query can name the {kind} {}; use a backup to copy it", key.escape_ascii())
         })
     }
-
-    pub(super) fn selectable_tags(&self) -> Vec<String> {
-        self.tags.iter().filter_map(|key| selectable(key)).map(str::to_owned).collect()
-    }
 }
 
 /// Returns `None` for a key that an identifier cannot hold.
