@@ -115,7 +115,7 @@ pub(super) fn read_error_body(response: Response<ureq::Body>, bytes_max: u64) ->
     let is_message_pack = response.headers().get("content-type").is_some_and(|kind| kind == MESSAGE_PACK);
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(bytes_max).read_to_end(&mut bytes);
-    if is_message_pack && let Ok(document) = read_document(&mut Decoder::new(&bytes[..])) {
+    if is_message_pack && let Ok(document) = read_document(&mut Decoder::new(&bytes[..]), &[]) {
         return serde_json::json!({ "error": document.first_error() }).to_string();
     }
     String::from_utf8_lossy(&bytes).into_owned()

@@ -35,7 +35,7 @@ use crate::socket::WaitHooks;
 pub fn fuzz(bytes: &[u8]) {
     let _ = message_pack::read_series(200, bytes, |_| Ok(()));
     let _ = rows::read_rows(200, bytes, &mut Listing::default());
-    let _ = typed::read_document(&mut decoder::Decoder::new(bytes));
+    let _ = typed::read_document(&mut decoder::Decoder::new(bytes), &[]);
 }
 
 #[derive(Clone)]

@@ -3,7 +3,8 @@
 use std::io::{BufReader, Read};
 use std::time::{Duration, Instant};
 
-use tidemark_influxql::{Parameters, parse_query};
+use tidemark_calendar::time_zone::Zone;
+use tidemark_influxql::{Parameters, Statement, parse_query};
 use ureq::http::Response;
 
 use super::decoder::{DecodeError, Decoder, MESSAGE_PACK};
@@ -46,10 +47,14 @@ fn json_documents(body: impl Read + Send + 'static) -> Documents {
     }))
 }
 
-fn message_pack_documents(body: impl Read + Send + 'static) -> Documents {
+fn message_pack_documents(body: impl Read + Send + 'static, statements: &[Statement]) -> Documents {
+    let zones = Vec::from_iter(statements.iter().map(|statement| match statement {
+        Statement::Select(select) => Zone::from_name(select.time_zone.as_deref()?),
+        _ => None,
+    }));
     let mut input = Decoder::new(body);
     Box::new(std::iter::from_fn(move || match input.has_more() {
-        Ok(has_more) => has_more.then(|| read_document(&mut input)),
+        Ok(has_more) => has_more.then(|| read_document(&mut input, &zones)),
         Err(error) => Some(Err(error)),
     }))
 }
@@ -62,9 +67,10 @@ impl ResponseStream {
         interrupt: Interrupt,
     ) -> Self {
         let status = response.status().as_u16();
+        let statements = parse_query(query, &Parameters::new()).map(|it| it.statements).unwrap_or_default();
         let content_type = response.headers().get("content-type").and_then(|value| value.to_str().ok());
         let (documents, is_query_response) = match content_type.unwrap_or("json") {
-            MESSAGE_PACK => (message_pack_documents(response.into_body().into_reader()), true),
+            MESSAGE_PACK => (message_pack_documents(response.into_body().into_reader(), &statements), true),
             kind if kind.contains("json") => (json_documents(response.into_body().into_reader()), true),
             _ => {
                 let error = Some(error_message(&read_error_body(response, ERROR_BYTES_MAX)));
@@ -79,7 +85,7 @@ impl ResponseStream {
             is_chunked,
             is_finished: false,
             has_error: false,
-            results_due: parse_query(query, &Parameters::new()).map_or(0, |query| query.statements.len()),
+            results_due: statements.len(),
             interrupt,
             returned_at: Instant::now(),
             longest_pause: Duration::ZERO,

@@ -5,17 +5,19 @@ use std::io::Read;
 
 use chrono::DateTime;
 use serde_json::Value;
+use tidemark_calendar::time_zone::Zone;
 
 use super::decoder::{DecodeError, Decoder, Token};
 use crate::response::{Message, NumberType, QueryResponse, Series, StatementResult};
 
 type Result<T = ()> = std::result::Result<T, DecodeError>;
 
-pub(super) fn read_document(input: &mut Decoder<impl Read>) -> Result<QueryResponse> {
+/// `zones` has the `tz()` of each statement.
+pub(super) fn read_document(input: &mut Decoder<impl Read>, zones: &[Option<Zone>]) -> Result<QueryResponse> {
     let mut response = QueryResponse::default();
     input.map(|input, key| {
         match key {
-            b"results" => response.results = read_list(input, read_result)?,
+            b"results" => response.results = read_list(input, |input| read_result(input, zones))?,
             b"error" => response.error = Some(input.text()?),
             _ => input.skip()?,
         }
@@ -31,11 +33,20 @@ fn read_list<R: Read, T>(
     (0..input.array()?).map(|_| read_item(input)).collect()
 }
 
-fn read_result(input: &mut Decoder<impl Read>) -> Result<StatementResult> {
-    let mut result = StatementResult::default();
+fn read_result(input: &mut Decoder<impl Read>, zones: &[Option<Zone>]) -> Result<StatementResult> {
+    let (mut result, mut zone) = (StatementResult::default(), None);
     input.map(|input, key| {
         match key {
-            b"series" => result.series = read_list(input, read_series)?,
+            b"statement_id" => {
+                let id = match input.next()? {
+                    Token::Small(id) => Some(id.into()),
+                    Token::Integer(id) => usize::try_from(id).ok(),
+                    Token::Unsigned(id) => usize::try_from(id).ok(),
+                    _ => return Err(DecodeError::expected("a statement id")),
+                };
+                zone = id.and_then(|id: usize| *zones.get(id)?);
+            }
+            b"series" => result.series = read_list(input, |input| read_series(input, zone))?,
             b"messages" => result.messages = read_list(input, read_message)?,
             b"partial" => result.partial = input.boolean()?,
             b"error" => result.error = Some(input.text()?),
@@ -59,7 +70,7 @@ pub(super) fn read_message(input: &mut Decoder<impl Read>) -> Result<Message> {
     Ok(message)
 }
 
-fn read_series(input: &mut Decoder<impl Read>) -> Result<Series> {
+fn read_series(input: &mut Decoder<impl Read>, zone: Option<Zone>) -> Result<Series> {
     let mut series = Series::default();
     input.map(|input, key| {
         match key {
@@ -69,7 +80,9 @@ fn read_series(input: &mut Decoder<impl Read>) -> Result<Series> {
                 Result::Ok(())
             })?,
             b"columns" => series.columns = read_list(input, Decoder::text)?,
-            b"values" => series.values = read_list(input, |input| read_row(input, &mut series.number_types))?,
+            b"values" => {
+                series.values = read_list(input, |input| read_row(input, &mut series.number_types, zone))?
+            }
             b"partial" => series.partial = input.boolean()?,
             _ => input.skip()?,
         }
@@ -79,7 +92,11 @@ fn read_series(input: &mut Decoder<impl Read>) -> Result<Series> {
 }
 
 /// Reads a row, and updates the type of each column.
-fn read_row(input: &mut Decoder<impl Read>, types: &mut Vec<Option<NumberType>>) -> Result<Vec<Value>> {
+fn read_row(
+    input: &mut Decoder<impl Read>,
+    types: &mut Vec<Option<NumberType>>,
+    zone: Option<Zone>,
+) -> Result<Vec<Value>> {
     let mut row = Vec::with_capacity(types.len());
     for _ in 0..input.array()? {
         let (value, number_type) = match input.next()? {
@@ -89,7 +106,7 @@ fn read_row(input: &mut Decoder<impl Read>, types: &mut Vec<Option<NumberType>>)
             Token::Small(value) => (value.into(), Some(NumberType::Whole)),
             Token::Integer(value) => (value.into(), Some(NumberType::Integer)),
             Token::Unsigned(value) => (value.into(), Some(NumberType::Unsigned)),
-            Token::Time { seconds, nanoseconds } => (time(seconds, nanoseconds)?, None),
+            Token::Time { seconds, nanoseconds } => (time(seconds, nanoseconds, zone)?, None),
             Token::String(text) => (String::from_utf8_lossy(text).into(), None),
             Token::Array(length) => ((0..length).map(|_| input.text()).collect::<Result<_>>()?, None),
             Token::Map(_) => return Err(DecodeError::expected("a value")),
@@ -114,12 +131,16 @@ fn float(value: f64) -> Value {
     text.parse().map_or(Value::Null, Value::Number)
 }
 
-/// Formats a time of InfluxDB, which ignores `time_format`.
-fn time(seconds: i64, nanoseconds: u32) -> Result<Value> {
-    let time =
-        DateTime::from_timestamp(seconds, nanoseconds).ok_or_else(|| DecodeError::expected("a time"))?;
+/// Formats a time of a server that ignores `time_format`, as its JSON would.
+fn time(seconds: i64, nanoseconds: u32, zone: Option<Zone>) -> Result<Value> {
+    let offset = zone.map_or(0, |zone| zone.offset_at(seconds));
+    let time = DateTime::from_timestamp(seconds.saturating_add(offset), nanoseconds)
+        .ok_or_else(|| DecodeError::expected("a time"))?;
     let text = time.format("%Y-%m-%dT%H:%M:%S%.9f").to_string();
-    Ok(format!("{}Z", text.trim_end_matches('0').trim_end_matches('.')).into())
+    let (sign, minutes) = (if offset < 0 { '-' } else { '+' }, offset.abs() / 60);
+    let suffix =
+        if offset == 0 { "Z".to_owned() } else { format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60) };
+    Ok(format!("{}{suffix}", text.trim_end_matches('0').trim_end_matches('.')).into())
 }
 
 #[cfg(test)]
@@ -145,8 +166,8 @@ mod tests {
 
     #[test]
     fn times_have_no_trailing_zeros() {
-        assert_eq!(time(10, 0).unwrap(), "1970-01-01T00:00:10Z");
-        assert_eq!(time(-1, 500_000_000).unwrap(), "1969-12-31T23:59:59.5Z");
+        assert_eq!(time(10, 0, None).unwrap(), "1970-01-01T00:00:10Z");
+        assert_eq!(time(-1, 500_000_000, None).unwrap(), "1969-12-31T23:59:59.5Z");
     }
 
     #[test]
@@ -154,10 +175,24 @@ mod tests {
         let json = r#"{"results":[{"statement_id":0,"messages":[{"level":"warning","text":"w"}],"series":[
             {"name":"m","tags":{"k":"v"},"columns":["a","b","c","d","e"],"partial":true,"values":[
             [1,200,18446744073709551615,2.0,["x"]],[2,3,4,null,true]]}],"partial":true},{"error":"e"}]}"#;
-        let mut response = read_document(&mut Decoder::new(&encode(json)[..])).unwrap();
+        let mut response = read_document(&mut Decoder::new(&encode(json)[..]), &[]).unwrap();
         let types = std::mem::take(&mut response.results[0].series[0].number_types);
         assert_eq!(response, serde_json::from_str(json).unwrap());
         use NumberType::*;
         assert_eq!(types, [Some(Whole), Some(Integer), Some(Unsigned), Some(Float), None]);
+    }
+
+    #[test]
+    fn times_have_the_zone_of_their_statement() {
+        let zones = [None, Zone::from_name("Asia/Tokyo"), Zone::from_name("America/St_Johns")];
+        let check = |id: u8, expected: &str| {
+            let series = b"\xa6series\x91\x81\xa6values\x91\x91\xc7\x0c\x05\0\0\0\0\0\0\0\0\0\0\0\x01";
+            let bytes = [&b"\x82\xacstatement_id"[..], &[id], series].concat();
+            let result = read_result(&mut Decoder::new(&bytes[..]), &zones).unwrap();
+            assert_eq!(result.series[0].values[0][0], expected);
+        };
+        check(0, "1970-01-01T00:00:00.000000001Z");
+        check(1, "1970-01-01T09:00:00.000000001+09:00");
+        check(2, "1969-12-31T20:30:00.000000001-03:30");
     }
 }
