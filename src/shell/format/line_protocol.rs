@@ -24,7 +24,7 @@ impl LineProtocol {
         Self { source, schemas: HashMap::new() }
     }
 
-    fn write_series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
+    fn write_series(&mut self, series: &mut Series, out: &mut dyn Write) -> io::Result<()> {
         // Results without timestamps, such as those of `SHOW`, cannot be written as points.
         let Some(time_index) = series.columns.iter().position(|column| column == "time") else {
             return writeln!(out, "# {}: skipped because it has no \"time\" column", series.name);
@@ -37,6 +37,7 @@ impl LineProtocol {
             Some(source) => source(&series.name),
             None => Schema::default(),
         });
+        schema.restore_names(&mut series.columns);
         let mut line = Vec::new();
         for row in &series.values {
             line.clear();
@@ -100,7 +101,8 @@ pub(crate) fn put_row(
 
 impl Formatter for LineProtocol {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
-        response.series().try_for_each(|series| self.write_series(series, out))
+        let mut series = response.results.into_iter().flat_map(|result| result.series);
+        series.try_for_each(|mut series| self.write_series(&mut series, out))
     }
 }
 
@@ -115,6 +117,7 @@ mod tests {
         let source: SchemaSource = Box::new(|_| Schema {
             tag_columns: [("host".to_owned(), "host".to_owned())].into(),
             integer_suffixes: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
+            ..Schema::default()
         });
         let text = r#"{"results":[{"series":[{"name":"a b","columns":["time","host","n","u","s","ok",
             "v"],"values":[[5,"x y",3,4,"q\"q",true,1.5],[6,"z",null,null,null,null,null],
@@ -130,6 +133,7 @@ mod tests {
         let schema = Schema {
             tag_columns: [("a".to_owned(), "a".to_owned())].into(),
             integer_suffixes: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
+            ..Schema::default()
         };
         let check = |column: &str, number: &str, number_type, expected: &str| {
             let text = format!(r#"{{"name":"m","columns":["time","{column}"],"values":[[1,{number}]]}}"#);
