@@ -141,6 +141,10 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
         None if flags.format.is_empty() || export.as_ref().is_some_and(export::Options::is_parquet) => {}
         None => return fail(format!("Unknown output format {:?}.", flags.format)),
     }
+    let has_epoch = !flags.precision.is_empty() && !flags.precision.eq_ignore_ascii_case("rfc3339");
+    if has_epoch && session.settings.format == format::Format::FlatCsv && !flags.import && !flags.export {
+        errln!("warning: -format flatcsv ignores -precision and writes RFC 3339; remove the flag");
+    }
     if !flags.execute.is_empty() {
         return script::run_lines(&mut session, &flags.execute);
     }

@@ -188,6 +188,10 @@ fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {
         Outcome::RequestFailed(error) => (error, false),
         Outcome::QueryFailed(error) => (error, true),
     };
+    // A reader would take the message for a row. A script's error also goes to standard error.
+    if session.settings.format == Format::FlatCsv && !session.is_interactive {
+        return Err(ShellError::Statement(error.into()));
+    }
     match session.output.is_terminal {
         true => session.print_line(&format!(
             "ERR: {}",
