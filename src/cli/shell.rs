@@ -91,7 +91,7 @@ pub struct Flags {
     /// to standard output.
     #[arg(long)]
     pub export: bool,
-    /// with -import or -export, the measurement
+    /// The measurement to export, or to import a CSV file into.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub measurement: String,
     /// Export only the points at or after this RFC 3339 time.

@@ -1,5 +1,6 @@
 //! Checks the flags of an export, before the shell connects.
 
+use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
 use chrono::DateTime;
@@ -8,6 +9,7 @@ use tidemark_cli::shell::Flags;
 
 use super::pieces::ALL_TIME;
 use crate::error::Result;
+use crate::format::Format as OutputFormat;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
@@ -58,10 +60,10 @@ impl Options {
             (false, false) => Format::LineProtocol,
         };
         let (mut first, mut last) = ALL_TIME.into_inner();
-        if let Some(start) = given(&flags.start) {
+        if let Some(start) = given(&flags.start).filter(|it| !is_beyond(it, Ordering::Less)) {
             first = first.max(parse_time("start", &start)?);
         }
-        if let Some(end) = given(&flags.end) {
+        if let Some(end) = given(&flags.end).filter(|it| !is_beyond(it, Ordering::Greater)) {
             last = parse_time("end", &end)?.saturating_sub(1);
         }
         if first > last {
@@ -78,6 +80,12 @@ impl Options {
     pub(super) fn has_filter(&self) -> bool {
         self.measurement.is_some() || self.time != ALL_TIME
     }
+}
+
+/// Returns whether `text` is a time before (`Less`) or after (`Greater`) all that a point can have.
+fn is_beyond(text: &str, side: Ordering) -> bool {
+    DateTime::parse_from_rfc3339(text)
+        .is_ok_and(|time| time.timestamp_nanos_opt().is_none() && time.timestamp().cmp(&0) == side)
 }
 
 fn starts_export(flags: &Flags) -> bool {
@@ -98,7 +106,7 @@ fn warnings(flags: &Flags) -> Vec<&'static str> {
     let is_one_of = |value: &str, names: &[&str]| names.contains(&value.to_lowercase().as_str());
     let ignored = [
         (
-            !is_one_of(&flags.format, &["", "line", "parquet"]),
+            OutputFormat::from_name(&flags.format.to_lowercase()).is_some_and(|it| it != OutputFormat::Line),
             "-export ignores this -format and writes line protocol; use -format parquet, or -execute a query",
         ),
         (
@@ -109,6 +117,10 @@ fn warnings(flags: &Flags) -> Vec<&'static str> {
         (
             flags.path.ends_with(".gz") && !flags.compressed && !is_parquet(flags),
             "the export is plain text, although its name ends in .gz; add -compressed",
+        ),
+        (
+            flags.path.ends_with(".parquet") && flags.format.is_empty(),
+            "the export is line protocol, although its name ends in .parquet; add -format parquet",
         ),
         (
             flags.compressed && is_parquet(flags),
@@ -125,10 +137,10 @@ fn warnings(flags: &Flags) -> Vec<&'static str> {
 
 /// Parses the RFC 3339 value of the flag `name` to Unix nanoseconds.
 pub fn parse_time(name: &str, text: &str) -> Result<i64> {
-    let time = DateTime::parse_from_rfc3339(text).ok().and_then(|time| time.timestamp_nanos_opt());
-    time.ok_or_else(|| {
-        format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}").into()
-    })
+    let invalid = |expected| format!("invalid time for -{name} (expected {expected}): {text}");
+    let time =
+        DateTime::parse_from_rfc3339(text).map_err(|_| invalid("RFC 3339, as in 2026-01-31T12:00:00Z"))?;
+    Ok(time.timestamp_nanos_opt().ok_or_else(|| invalid("a time from 1677-09-22 to 2262-04-11"))?)
 }
 
 #[cfg(test)]
@@ -177,7 +189,17 @@ mod tests {
         check("-export -node 2", Some("-node"));
         check("-export -path x.gz", Some("add -compressed"));
         check("-export -format parquet -compressed", Some("Snappy"));
+        check("-export -path x.parquet", Some("add -format parquet"));
+        check("-export -format parqet", None);
         check("-export -resume", Some("-resume"));
         check("-export -execute x", Some("skip -export"));
+    }
+
+    #[test]
+    fn bounds_beyond_all_times_are_open() {
+        let parse = |line| Options::parse(&flags(line));
+        let options = parse("-export -start 0001-01-01T00:00:00Z -end 9999-01-01T00:00:00Z");
+        assert_eq!(options.unwrap().unwrap().time, ALL_TIME);
+        assert!(parse("-export -start 9999-01-01T00:00:00Z").unwrap_err().message().contains("2262"));
     }
 }
