@@ -178,3 +178,47 @@ fn incomplete_export_fails_and_keeps_the_previous_one() {
     let (code, text) = export(mock_server("", ""), "/dev/full".as_ref());
     assert!(code == Some(1) && text.contains("No space left"), "{text}");
 }
+
+#[test]
+fn field_with_two_types_keeps_its_points_at_the_ends_of_time() {
+    let lines = [
+        "m v=0.5 -9223372036854775806",
+        "m v=1i 1",
+        "m v=2.5 9223372036000000001",
+        "m v=1.5 9223372036854775806",
+    ];
+    let node = node_with_lines("", lines.join("\n").as_bytes());
+    let run = shell(&node, &["-export", "-database", "d"]);
+    assert_eq!((run.status, points(&run.out)), (0, lines.to_vec()), "{}", run.err);
+}
+
+#[test]
+fn series_limit_is_avoided_for_any_tag_values() {
+    let mut lines = Vec::from_iter((0..8).map(|at| format!("m,path=/srv/{at}/var/log/syslog.txt v=1 1")));
+    lines.extend(["東京", "大阪", "京都"].map(|city| format!("m,city={city} v=1 1")));
+    lines.extend(["m v=1 1", "m,v=a v=1 1", "m,v=b v=1 1"].map(String::from));
+    lines.sort();
+    let node = node_with_lines("[coordinator]\nmax-select-series = 1", lines.join("\n").as_bytes());
+    let run = shell(&node, &["-export", "-database", "d"]);
+    let mut points = points(&run.out);
+    points.sort_unstable();
+    assert_eq!(points, lines, "{}", run.err);
+}
+
+#[test]
+fn line_format_keeps_tags_whose_names_clash_with_fields() {
+    let node = node_with_lines("", b"p,t=a v=1 1\nq t=\"s\",v=2 1\nsame,v=t v=1,v_1=\"z\" 1");
+    let run = |query| shell(&node, &["-database", "d", "-format", "line", "-execute", query]).out;
+    assert_eq!(run("SELECT * FROM p, q"), "p,t=a v=1 1\nq t=\"s\",v=2 1\n");
+    assert_eq!(run("SELECT * FROM same"), "same,v=t v=1,v_1=\"z\" 1\n");
+    assert_eq!(run("SELECT v_1 FROM same"), "same v_1=\"z\" 1\n");
+}
+
+#[test]
+fn flatcsv_keeps_errors_and_warnings_out_of_its_rows() {
+    let node = node_with_lines("", b"m a=1,b=2 0");
+    let query = "SELECT a FROM d..m; SELECT b FROM d..m";
+    let run = shell(&node, &["-format", "flatcsv", "-precision", "s", "-execute", query]);
+    assert!(run.status == 1 && !run.out.contains("ERR"), "{}", run.out);
+    assert!(run.err.contains("ignores -precision") && run.err.contains("one header"), "{}", run.err);
+}
