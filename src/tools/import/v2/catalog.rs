@@ -232,7 +232,8 @@ impl Catalog {
         let storage = Table::take(bolt, "v1_tsm1_metadata")?.get("meta.db").unwrap_or_default();
         let storage = InfluxMeta::read(storage).map_err(|_| corrupt("its list of shards is damaged"))?;
         let organizations = Table::take(bolt, "organizationsv1")?.records(|it: &Organization| it.id)?;
-        let (system_buckets, buckets) = read_buckets(bolt)?.into_iter().partition(|it| it.kind == 1);
+        let (system_buckets, buckets) =
+            read_buckets(bolt, &storage)?.into_iter().partition(|it| it.kind == 1);
         let mut mappings = Table::take(bolt, "dbrpv1")?.records(|it: &Mapping| it.id)?;
         let defaults = Table::take(bolt, "dbrpdefaultv1")?;
         for it in &mut mappings {
@@ -259,9 +260,16 @@ impl Catalog {
     }
 }
 
-fn read_buckets(bolt: &mut Bolt<'_>) -> Result<Vec<Bucket>> {
+fn read_buckets(bolt: &mut Bolt<'_>, storage: &InfluxMeta) -> Result<Vec<Bucket>> {
     let buckets = Table::take(bolt, "bucketsv1")?.records(|it: &Bucket| it.id)?;
     let index = Table::take(bolt, "bucketindexv1")?;
+    // A damaged link can lead to a valid part of the table. Either the index or the list of shards may still
+    // have a deleted bucket, but one that both have is lost.
+    let mut indexed = BTreeSet::from_iter(index.entries.iter().map(|it| it.1));
+    buckets.iter().for_each(|it| _ = indexed.remove(it.id.to_string().as_bytes()));
+    if let Some(lost) = storage.databases.iter().find(|it| indexed.contains(it.name.as_bytes())) {
+        return Err(corrupt(format!("the record of bucket {} is missing", lost.name)));
+    }
     let is_valid = |it: &Bucket| match it.kind {
         0 => index.leads_to(&format!("{}{}", it.organization, it.name), it.id),
         1 => it.name.starts_with('_'),
