@@ -116,7 +116,10 @@ fn auth(session: &mut Session, line: &str) -> Result {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (username, password) = match words.as_slice() {
         [_, username, password] => ((*username).to_owned(), (*password).to_owned()),
-        [_, token] if tidemark_influxql::is_token_secret(token) => (String::new(), (*token).to_owned()),
+        // At a terminal, any other word leads to the prompts, where the username may stay empty.
+        [_, token] if !session.is_interactive || tidemark_influxql::is_token_secret(token) => {
+            (String::new(), (*token).to_owned())
+        }
         _ if !session.is_interactive => return session.fail("auth needs a username and a password"),
         _ => {
             let Some(username) = editor::read_line("username: ")? else { return Ok(()) };

@@ -85,7 +85,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns whether requests carry the credentials. Only a token does so without a username.
+    /// Returns whether the user certainly means to log in. A password alone may be a leftover variable.
     pub(crate) fn has_credentials(&self) -> bool {
         !self.username.is_empty() || tidemark_influxql::is_token_secret(&self.password)
     }

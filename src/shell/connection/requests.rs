@@ -289,7 +289,8 @@ impl Connection {
             url.push_str(&format!("{name}={}", percent_encode(value)));
         }
         let mut request = ureq::http::Request::builder().method(method).uri(url);
-        if target.has_credentials() {
+        // An imported token can have any form, and needs no username.
+        if !target.username.is_empty() || !target.password.is_empty() {
             let credentials = format!("{}:{}", target.username, target.password);
             request =
                 request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(credentials)));

@@ -91,7 +91,8 @@ fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
             (text, _) => percent_decode(text),
         });
     // The variable also holds the credentials for Tidemark, and InfluxDB must not learn one of its tokens.
-    let password = if tidemark_influxql::is_token_secret(&password) { String::new() } else { password };
+    let is_token = username.is_empty() || tidemark_influxql::is_token_secret(&password);
+    let password = if is_token { String::new() } else { password };
     let address = Address::parse(&format!("{scheme}://{rest}"), false)?;
     let url = address.url();
     let connection =
