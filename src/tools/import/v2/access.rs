@@ -54,6 +54,10 @@ impl Access {
         let databases = Vec::from_iter(schema.databases.iter().map(|it| (&it.name, self.parts(it, target))));
         let wanted = BTreeSet::from_iter(schema.users.drain(..).map(|it| it.name));
         let mut has_wide_scope = false;
+        let has_password_access = |user: &UserInfo| {
+            let reaches = |name: &str| user.is_authorized(Privilege::Read, name) || user.may_append(name);
+            user.hash != NO_PASSWORD && !user.admin && databases.iter().any(|it| reaches(it.0))
+        };
         for credential in &self.credentials {
             let user = self.to_user(credential).map_err(|(kind, reason)| {
                 plan.push(kind, format!("{credential}, because {reason}"));
@@ -61,7 +65,9 @@ impl Access {
             let user = user.ok().filter(|it| wanted.contains(&it.name));
             let existing = target.user(&credential.user);
             let holder = credential.holder(target);
-            if let Some(holder) = holder.filter(|_| !credential.is_active) {
+            // A user's password may have changed before it was deactivated.
+            let former = holder.or(existing.filter(|it| has_password_access(it)));
+            if let Some(holder) = former.filter(|_| !credential.is_active) {
                 plan.push(Line::Missing, credential.advise_revoking(holder));
                 continue;
             }
@@ -94,6 +100,14 @@ impl Access {
         }
         let note = "tokens for all buckets get only the imported ones, and cannot create any";
         plan.extend(Line::Note, has_wide_scope.then_some(note));
+        let is_known = |user: &UserInfo| self.credentials.iter().any(|it| it.user == user.name);
+        for user in target.users.iter().filter(|it| has_password_access(it) && !is_known(it)) {
+            let advice = format!("if it was deleted there, run: DROP USER {}", quote_ident(&user.name));
+            plan.push(
+                Line::Note,
+                format!("this source lacks user {}, who can use its buckets; {advice}", user.name),
+            );
+        }
         self.plan_notes(&schema.users, target, plan);
     }
 
