@@ -1,7 +1,8 @@
 //! The names under which clients of InfluxDB 2 know a retention policy.
 //!
 //! Invariants:
-//! - A stored ID, name or mapping belongs to one policy, and stays with it through renames.
+//! - A stored ID, name or mapping belongs to one policy, and stays with it through renames until another
+//!   policy gets the bucket's [`origin`](ImportedBucket::origin). No command makes one lead to two policies.
 //! - At most one policy of a database is named [`PLAIN_POLICY`] or is [`Bucket::Plain`].
 
 use std::sync::Arc;
@@ -35,11 +36,13 @@ pub struct ImportedBucket {
     /// Clients write it as 16 hexadecimal digits.
     pub id: u64,
     pub name: String,
-    /// Sorted and unique, without the name that the policy was given.
+    /// The names that the policy was given. A policy that gets them later takes over the bucket.
+    pub origin: BucketMapping,
+    /// Sorted and unique, without `origin`.
     pub mappings: Vec<BucketMapping>,
 }
 
-/// Another database and retention policy under which clients of the 1.x API reach a bucket.
+/// A database and retention policy under which clients of the 1.x API reach a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BucketMapping {
     pub database: String,
@@ -47,7 +50,7 @@ pub struct BucketMapping {
     pub policy: String,
 }
 
-binary_struct!(ImportedBucket { id, name, mappings });
+binary_struct!(ImportedBucket { id, name, origin, mappings });
 binary_struct!(BucketMapping { database, policy });
 
 impl BinaryCodec for Bucket {
@@ -95,6 +98,7 @@ impl ImportedBucket {
             && self
                 .mappings
                 .iter()
+                .chain([&self.origin])
                 .all(|it| is_name(&it.database) && it.policy.len() <= BUCKET_NAME_BYTES_MAX)
     }
 

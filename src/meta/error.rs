@@ -131,7 +131,7 @@ impl MetaError {
                  {BUCKET_MAPPINGS_MAX} mappings"
             ),
             Self::BucketInUse { database, policy } => {
-                write!(f, "the bucket's ID, name or mapping already belongs to {database}.{policy}")
+                write!(f, "that name or ID is mapped to {database}.{policy}; choose another")
             }
             Self::UserExists => f.write_str("user already exists"),
             Self::UserNotFound => f.write_str("user not found"),

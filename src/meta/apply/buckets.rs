@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::access::policy_mut;
-use crate::bucket::{Bucket, PLAIN_POLICY};
-use crate::data::{ClusterMeta, DatabaseInfo};
+use crate::bucket::{Bucket, ImportedBucket, PLAIN_POLICY};
+use crate::bucket_lookup::FoundPolicy;
+use crate::data::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
 use crate::error::MetaError;
 
 pub(super) fn set(
@@ -45,6 +46,77 @@ pub(super) fn take_name(database: &mut DatabaseInfo, name: &str) {
     }
 }
 
+/// Keeps each name of an imported bucket leading to one policy, after any command. A policy that got the
+/// bucket's origin takes over the bucket, and one that got another of its names is an error. `before` has the
+/// databases that preceded the command.
+pub(super) fn settle_names(meta: &mut ClusterMeta, before: &[Arc<DatabaseInfo>]) -> Result<(), MetaError> {
+    for at in 0..meta.databases.len() {
+        if before.get(at).is_some_and(|it| Arc::ptr_eq(it, &meta.databases[at])) {
+            continue;
+        }
+        let new = Arc::clone(&meta.databases[at]);
+        let change = Change { old: before.iter().find(|it| it.name == new.name).map(Arc::as_ref), new: &new };
+        let mut moves = Vec::new();
+        for (holder, bucket) in meta.imported_buckets() {
+            let heir = change.heir(holder, bucket);
+            let is_free = |heir: &RetentionPolicyInfo| {
+                heir.bucket == Bucket::Derived && moves.iter().all(|(_, _, name)| *name != heir.name)
+            };
+            let keeper = heir.map_or(holder, |heir| (&*new, heir));
+            let (database, policy) = (holder.0.name.clone(), holder.1.name.clone());
+            if heir.is_some_and(|heir| !is_free(heir)) || change.diverts(keeper, bucket) {
+                return Err(MetaError::BucketInUse { database, policy });
+            }
+            moves.extend(heir.map(|heir| (database, policy, heir.name.clone())));
+        }
+        for (database, policy, heir) in moves {
+            let bucket = std::mem::take(&mut policy_mut(meta, &database, &policy)?.bucket);
+            policy_mut(meta, &new.name, &heir)?.bucket = bucket;
+        }
+    }
+    Ok(())
+}
+
+/// The databases that have one name before and after a command.
+struct Change<'a> {
+    old: Option<&'a DatabaseInfo>,
+    new: &'a DatabaseInfo,
+}
+
+impl<'a> Change<'a> {
+    /// Returns the policy to which the command gave these names, unless it is `holder`.
+    fn taker(
+        &self,
+        database: &str,
+        policy: &str,
+        holder: FoundPolicy<'_>,
+    ) -> Option<&'a Arc<RetentionPolicyInfo>> {
+        let found = Some(self.new).filter(|it| it.name == database)?.retention_policy(policy)?;
+        let former = self.old.and_then(|it| it.retention_policy(policy)).map(|it| it.id);
+        (found.id != holder.1.id && former != Some(found.id)).then_some(found)
+    }
+
+    /// Like [`Self::taker`], for a bucket's name. As in InfluxDB 2, a database may have another default than
+    /// the bucket that is named like it.
+    fn taker_of_name(&self, name: &str, holder: FoundPolicy<'_>) -> Option<&'a Arc<RetentionPolicyInfo>> {
+        let (database, policy) = name.split_once('/').unwrap_or((name, ""));
+        self.taker(database, policy, holder).filter(|_| !policy.is_empty() || holder.0.id != self.new.id)
+    }
+
+    /// Returns the policy that replaces `holder` in the database of the bucket's origin.
+    fn heir(&self, holder: FoundPolicy<'_>, bucket: &ImportedBucket) -> Option<&'a Arc<RetentionPolicyInfo>> {
+        let origin = Some(&bucket.origin).filter(|it| it.database == self.new.name)?;
+        self.taker(&origin.database, &origin.policy, holder)
+            .or_else(|| self.taker_of_name(&bucket.name, holder))
+    }
+
+    /// Returns whether the command gave the name or a mapping of `bucket` to another policy than `holder`.
+    fn diverts(&self, holder: FoundPolicy<'_>, bucket: &ImportedBucket) -> bool {
+        self.taker_of_name(&bucket.name, holder).is_some()
+            || bucket.mappings.iter().any(|it| self.taker(&it.database, &it.policy, holder).is_some())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -52,9 +124,7 @@ mod tests {
     use crate::codec::{
         FORMAT, decode_command, decode_meta, encode_backup_meta, encode_command, encode_meta, encode_meta_for,
     };
-    use crate::{
-        BucketMapping, Command, ContainerName, FoundPolicy, ImportedBucket, RenamePlan, RetentionPolicySpec,
-    };
+    use crate::{BucketMapping, Command, ContainerName, RenamePlan, RetentionPolicySpec};
 
     /// Applies a command like the state machine, and checks that it and the result survive encoding.
     fn run(meta: &mut ClusterMeta, command: Command) -> Result<(), MetaError> {
@@ -81,6 +151,10 @@ mod tests {
 
     fn set(meta: &mut ClusterMeta, name: &str, bucket: Bucket) -> Result<(), MetaError> {
         let (database, policy) = split(name);
+        let mut bucket = bucket;
+        if let Bucket::Imported(it) = &mut bucket {
+            Arc::make_mut(it).origin = BucketMapping { database: database.clone(), policy: policy.clone() };
+        }
         run(meta, Command::SetBucket { database, policy, bucket })
     }
 
@@ -93,7 +167,13 @@ mod tests {
     fn imported(id: u64, name: &str, mappings: &[&str]) -> Bucket {
         let mappings =
             mappings.iter().copied().map(split).map(|(database, policy)| BucketMapping { database, policy });
-        Bucket::Imported(Arc::new(ImportedBucket { id, name: name.into(), mappings: mappings.collect() }))
+        let origin = BucketMapping { database: String::new(), policy: String::new() };
+        Bucket::Imported(Arc::new(ImportedBucket {
+            id,
+            name: name.into(),
+            origin,
+            mappings: mappings.collect(),
+        }))
     }
 
     fn example() -> ClusterMeta {
@@ -171,6 +251,39 @@ mod tests {
         for name in ["home", "00000000000000ab", "old/p"] {
             assert_eq!(name_of(meta.find_bucket(name)), "new.p", "{name}");
         }
+    }
+
+    #[test]
+    fn policy_that_gets_the_origin_takes_the_bucket() {
+        let mut meta = example();
+        create(&mut meta, "copy.autogen");
+        rename(&mut meta, "ha", None, "broken");
+        rename(&mut meta, "copy", None, "ha");
+        for name in ["home", "00000000000000ab", "old/p", "ha"] {
+            assert_eq!(name_of(meta.find_bucket(name)), "ha.autogen", "{name}");
+        }
+        assert_eq!(meta.retention_policy("broken", "autogen").unwrap().bucket, Bucket::Derived);
+        rename(&mut meta, "b", Some("raw"), "archive");
+        create(&mut meta, "b.raw");
+        assert_eq!(name_of(meta.find_bucket("b")), "b.raw");
+        rename(&mut meta, "b", None, "b_2025");
+        create(&mut meta, "b.other");
+        assert_eq!(name_of(meta.find_bucket("0000000000000003")), "b.other");
+    }
+
+    #[test]
+    fn no_other_name_of_a_bucket_can_be_taken() {
+        let mut meta = example();
+        let refusal = Err(MetaError::BucketInUse { database: "ha".into(), policy: "autogen".into() });
+        for (database, policy, to) in [("b", None, "old"), ("b", None, "home"), ("a", Some("raw"), "autogen")]
+        {
+            let from = ContainerName { database: database.into(), retention_policy: policy.map(Into::into) };
+            let plan = RenamePlan::new(&meta, from, to).unwrap();
+            assert_eq!(run(&mut meta, Command::Rename { plan }), refusal, "{to}");
+        }
+        let command = Command::CreateDatabase { name: "old".into(), spec: None, autocreate: true };
+        assert_eq!(run(&mut meta, command), refusal);
+        rename(&mut meta, "ha", None, "home");
     }
 
     #[test]

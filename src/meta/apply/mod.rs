@@ -51,6 +51,7 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
     let removed = removals::of_command(meta, command);
     let databases = meta.databases.clone();
     let outcome = dispatch(meta, command)?;
+    buckets::settle_names(meta, &databases)?;
     meta.record_former_names(&databases);
     removals::record(meta, removed);
     meta.users.build_index();

@@ -122,6 +122,8 @@ struct StoredBucket {
     name: String,
     #[prost(message, repeated, tag = "3")]
     mappings: Vec<StoredMapping>,
+    #[prost(message, required, tag = "4")]
+    origin: StoredMapping,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -263,11 +265,13 @@ impl PolicySubscription {
 
 impl PolicyBucket {
     fn of(policy: &RetentionPolicyInfo) -> Option<Self> {
-        let imported = policy.bucket.imported().cloned().map(|ImportedBucket { id, name, mappings }| {
-            let mappings =
-                mappings.into_iter().map(|it| StoredMapping { database: it.database, policy: it.policy });
-            StoredBucket { id, name, mappings: mappings.collect() }
-        });
+        let imported =
+            policy.bucket.imported().cloned().map(|ImportedBucket { id, name, origin, mappings }| {
+                let origin = StoredMapping { database: origin.database, policy: origin.policy };
+                let mappings =
+                    mappings.into_iter().map(|it| StoredMapping { database: it.database, policy: it.policy });
+                StoredBucket { id, name, origin, mappings: mappings.collect() }
+            });
         (policy.bucket != Bucket::Derived).then_some(Self { policy: policy.id.0, imported })
     }
 
@@ -275,10 +279,11 @@ impl PolicyBucket {
         let policies = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).retention_policies);
         let mut policies = HashMap::<_, _>::from_iter(policies.map(|policy| (policy.id.0, policy)));
         for Self { policy, imported } in entries {
-            let bucket = imported.map_or(Bucket::Plain, |StoredBucket { id, name, mappings }| {
+            let bucket = imported.map_or(Bucket::Plain, |StoredBucket { id, name, origin, mappings }| {
+                let origin = BucketMapping { database: origin.database, policy: origin.policy };
                 let mappings =
                     mappings.into_iter().map(|it| BucketMapping { database: it.database, policy: it.policy });
-                Bucket::Imported(Arc::new(ImportedBucket { id, name, mappings: mappings.collect() }))
+                Bucket::Imported(Arc::new(ImportedBucket { id, name, origin, mappings: mappings.collect() }))
             });
             let policy =
                 policies.remove(&policy).filter(|_| bucket.imported().is_none_or(ImportedBucket::is_valid));

@@ -126,24 +126,7 @@ fn limits_change(options: WriteLimitOptions) -> Option<WriteLimitsChange> {
     (!options.is_empty()).then_some(WriteLimitsChange { future: options.future, past: options.past })
 }
 
-/// Agents create their database at startup. If its name is only a mapping, that would divert their writes.
-fn refuse_mapped_name(meta: &ClusterMeta, name: &str) -> Result<()> {
-    if meta.database(name).is_some() {
-        return Ok(());
-    }
-    match meta.imported_buckets().find(|(_, bucket)| bucket.mappings.iter().any(|it| it.database == name)) {
-        None => Ok(()),
-        Some(((database, policy), _)) => Err(QueryError::statement(format!(
-            "writes to {name} are mapped to {}.{}; add WITH NAME autogen to create a separate database",
-            database.name, policy.name
-        ))),
-    }
-}
-
 pub(crate) async fn create_database(environment: &impl Environment, create: &CreateDatabase) -> Result<()> {
-    if create.retention_policy.is_none() {
-        refuse_mapped_name(&environment.meta(), &create.name)?;
-    }
     let spec = create.retention_policy.as_ref().map(|policy| RetentionPolicySpec {
         name: policy.name.clone().unwrap_or_default(),
         duration: policy.duration,
@@ -217,6 +200,26 @@ pub(crate) async fn rename(
         }
     }
     Err(MetaError::Conflict.into())
+}
+
+/// Adds a warning if `policy` was an alias of the plain bucket in `before`, and now names another policy.
+/// Refusing that would break statements that earlier releases accept.
+pub(crate) async fn warn_of_hidden_bucket(
+    environment: &impl Environment,
+    before: &ClusterMeta,
+    database: &str,
+    policy: &str,
+    sink: &mut dyn ResultSink,
+) -> Result<()> {
+    let (meta, former) = (environment.meta(), before.write_destination(database, policy));
+    let current = meta.retention_policy(database, policy).map(|it| it.id);
+    let hidden = former.filter(|(_, it)| it.is_plain_bucket() && it.name != policy && Some(it.id) != current);
+    let Some((_, hidden)) = hidden else { return Ok(()) };
+    let warning = format!(
+        "{database}.{policy} no longer leads to the bucket {database}; its points are in {database}.{}",
+        hidden.name
+    );
+    sink.message("warning", &warning).await
 }
 
 /// Adds a warning if a retention policy has one replica in a cluster. An empty name selects the default one.

@@ -79,6 +79,7 @@ pub(crate) async fn execute(
         }
         Statement::CreateRetentionPolicy(create) => {
             ddl::create_retention_policy(environment, create).await?;
+            ddl::warn_of_hidden_bucket(environment, &meta, &create.database, &create.name, sink).await?;
             ddl::warn_of_single_replica(environment, &create.database, &create.name, sink).await
         }
         Statement::AlterRetentionPolicy(alter) => {
@@ -90,7 +91,8 @@ pub(crate) async fn execute(
             ddl::propose(environment, Command::SetSeriesLimit { database: database.clone(), max: *max }).await
         }
         Statement::RenameRetentionPolicy { name, database, new_name } => {
-            ddl::rename(environment, database, Some(name), new_name).await
+            ddl::rename(environment, database, Some(name), new_name).await?;
+            ddl::warn_of_hidden_bucket(environment, &meta, database, new_name, sink).await
         }
         Statement::DropRetentionPolicy { name, database } => {
             let target = DropTarget::RetentionPolicy { database: database.clone(), name: name.clone() };

@@ -186,6 +186,7 @@ fn senders_keep_their_addresses_and_credentials_through_a_restart_and_a_restore(
         assert_eq!([write("hashed", &v2_write("d")), write("operator", &v2_write("d"))], [403, 204]);
     };
     check(&node);
+    node.stop();
     node.restart();
     check(&node);
     let (repository, restored) = (Repository::new(), node_with_authentication());
@@ -194,6 +195,49 @@ fn senders_keep_their_addresses_and_credentials_through_a_restart_and_a_restore(
     check(&restored);
     let copy = repository.restore(&restored, &format!("{LOGIN} -db ha -newdb copy")).succeeds();
     copy.prints("left out: the bucket name home for ha.raw");
+}
+
+#[test]
+fn senders_of_both_apis_follow_a_swap_with_a_restored_copy() {
+    let source = directory(server().mapping(2, 1, "db", "raw").token(3, "operator==", &as_operator()));
+    let (node, repository) = (node_with_authentication(), Repository::new());
+    import(&source, &node, LOGIN).succeeds();
+    // An imported token needs no username.
+    repository.backup(&node, "-password operator==").succeeds();
+    repository.restore(&node, "-password operator== -db db -newdb fixed").succeeds();
+    let root = Session::root(&node);
+    root.rows("ALTER DATABASE db RENAME TO broken; ALTER DATABASE fixed RENAME TO db");
+    for path in [v2_write("d"), v2_write(&id(1)), "/write?db=db".into(), "/write?db=d".into()] {
+        assert_eq!(root.request("POST", &path, "n v=1").status, 204, "{path}");
+    }
+    assert_eq!(root.rows("SELECT v FROM n").len(), 4);
+    assert!(root.query("ALTER DATABASE broken RENAME TO d").body.contains("mapped to db.raw"));
+}
+
+#[test]
+fn restore_leaves_out_only_the_mapping_that_is_taken() {
+    let source = directory(server().mapping(2, 1, "d", "autogen").mapping(3, 1, "old", "autogen"));
+    let (node, repository) = (Node::start(QUIET), Repository::new());
+    import(&source, &node, "").succeeds();
+    repository.backup(&node, "").succeeds();
+    execute(&node, "DROP DATABASE d; CREATE DATABASE old");
+    repository.restore(&node, "-db d").succeeds().prints("left out: the mapping db=old&rp=autogen");
+    assert_eq!(node.client().request("POST", &v2_write(&id(1)), &[], b"n v=1").status, 204);
+}
+
+#[test]
+fn later_step_adds_mappings_and_reports_removed_users() {
+    let (node, mut server) = (Node::start(QUIET), server());
+    let source =
+        directory(server.mapping(2, 1, "d", "autogen").clone().user(3, "bob", &on_bucket("write", 1)));
+    import(&source, &node, "").succeeds();
+    save(&source, server.mapping(4, 1, "new", "autogen"));
+    import(&source, &node, "").succeeds().prints("this source lacks user bob").prints("create: new mappings");
+    assert_eq!(node.client().write("db=new", "n v=1").status, 204);
+    // Another ID gives another hash.
+    server.user(5, "bob", &on_bucket("write", 1));
+    save(&source, server.record("legacy/authorizationsv1", 5, json!({"status": "inactive"})));
+    import(&source, &node, "").fails_with("MISSING: user bob is no longer active");
 }
 
 #[test]

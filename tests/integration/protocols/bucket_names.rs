@@ -27,6 +27,7 @@ fn import_home() -> Vec<u8> {
     let bucket = Bucket::Imported(Arc::new(ImportedBucket {
         id: 0xab,
         name: "home".into(),
+        origin: BucketMapping { database: "db".into(), policy: "raw".into() },
         mappings: mappings.into(),
     }));
     encode_command(&Command::SetBucket { database: "db".into(), policy: "raw".into(), bucket })
@@ -188,4 +189,24 @@ fn imported_token_needs_a_grant_on_the_real_database() {
     for login in ["sender:", "sender:!", "first-half:wrong"] {
         assert_eq!(statuses(login), [401; 3], "{login}");
     }
+}
+
+#[test]
+fn hiding_the_plain_bucket_gives_a_warning() {
+    let (_node, client) = node_with_plain_bucket();
+    let create =
+        |name| client.query("", &format!("CREATE RETENTION POLICY {name} ON db DURATION INF REPLICATION 1"));
+    let warning = "its points are in db._bucket";
+    assert_eq!(["x", "autogen", "autogen"].map(|it| create(it).contains(warning)), [false, true, false]);
+    rows(&client, "DROP RETENTION POLICY autogen ON db");
+    assert!(client.query("", "ALTER RETENTION POLICY x ON db RENAME TO autogen").contains(warning));
+}
+
+#[test]
+fn imported_bucket_can_get_a_plain_name() {
+    let (_node, client) = node_with_imported_bucket();
+    let renamed = send(&client, &format!("PATCH /api/v2/buckets/{HOME_ID}"), json!({"name": "house"}), 200);
+    assert_eq!([&renamed["name"], &renamed["rp"]], ["house", "raw"]);
+    send(&client, "POST /api/v2/write?bucket=house", "m v=1", 204);
+    assert!(client.query("", "CREATE DATABASE house").contains("mapped to db.raw"));
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::apply::{DEFAULT_REPLICAS_MAX, apply};
 use tidemark_meta::{
-    Bucket, ClusterMeta, Command, FoundPolicy, ImportedBucket, PLAIN_POLICY, Privilege,
+    Bucket, BucketMapping, ClusterMeta, Command, FoundPolicy, ImportedBucket, PLAIN_POLICY, Privilege,
     RetentionPolicyChange, RetentionPolicyInfo,
 };
 use tidemark_net::http1::RequestBody;
@@ -174,12 +174,15 @@ async fn update(request: &Request<'_>, id: &str, body: RequestBody) -> Result<Va
     let found = request.find(Privilege::Write, id, ClusterMeta::bucket_by_id).await?;
     let (meta, bucket) = (request.http.cores.view().current(), found.real_name());
     let new_name = settings.name.as_deref().filter(|name| !name.is_empty() && *name != found.listed_name());
+    let is_imported = found.policy.bucket.imported().is_some();
     let renamed = match new_name {
         None => bucket,
         Some(name) if imported_as(&meta, name).is_some_and(|(_, it)| it.id != found.policy.id) => {
             return Err(name_in_use(name));
         }
         Some(name) if name == bucket.database && found.is_default => bucket,
+        // An imported bucket stores its name, so the policy keeps its own.
+        Some(name) if is_imported && !name.contains('/') && meta.database(name).is_none() => bucket,
         Some(name) => BucketName::parse(name)?,
     };
     if renamed.database != bucket.database {
@@ -199,7 +202,8 @@ async fn update(request: &Request<'_>, id: &str, body: RequestBody) -> Result<Va
         (None, _) | (_, Bucket::Derived) => {}
         (Some(_), Bucket::Plain) => request.set_bucket(&found, Bucket::Derived).await?,
         (Some(name), Bucket::Imported(old)) => {
-            let new = ImportedBucket { name: name.to_owned(), ..ImportedBucket::clone(old) };
+            let origin = BucketMapping { database: renamed.database.into(), policy: renamed.policy.into() };
+            let new = ImportedBucket { name: name.to_owned(), origin, ..ImportedBucket::clone(old) };
             request.set_bucket(&found, Bucket::Imported(Arc::new(new))).await?;
         }
     }

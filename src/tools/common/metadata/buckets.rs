@@ -2,8 +2,11 @@
 //!
 //! Invariant: an address that works on the target keeps leading to the same policy.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use tidemark_influxql::quote_ident;
-use tidemark_meta::{Bucket, ClusterMeta, Command, FoundPolicy, PLAIN_POLICY};
+use tidemark_meta::{Bucket, ClusterMeta, Command, FoundPolicy, ImportedBucket, PLAIN_POLICY};
 
 use super::object::{Object, Objects};
 use super::{Policy, Schema};
@@ -16,15 +19,31 @@ use crate::common::plan::{Line, Plan};
 pub(crate) fn plan_buckets(schema: &Schema, target: &ClusterMeta, refusal: Line, plan: &mut Plan) -> Objects {
     let mut objects = Objects::default();
     for (database, policy) in schema.policies().filter(|(_, policy)| policy.bucket != Bucket::Derived) {
+        let mut policy = policy.clone();
+        let stored = target.retention_policy(database, &policy.name).and_then(|it| it.bucket.imported());
+        let stored = stored.filter(|it| policy.bucket.imported().is_some_and(|new| new.id == it.id));
+        if let Bucket::Imported(bucket) = &mut policy.bucket {
+            let bucket = Arc::make_mut(bucket);
+            // Only a first import can wait for the user to free a mapping.
+            if stored.is_some() || !matches!(refusal, Line::Conflict) {
+                leave_out_taken_mappings(bucket, (database, &policy.name), target, plan);
+            }
+            if let Some(stored) = stored {
+                let mappings = BTreeSet::from_iter(bucket.mappings.iter().chain(&stored.mappings).cloned());
+                let line = format!("bucket {} has the name {} on the target", bucket.name, stored.name);
+                plan.extend(Line::Keep, (bucket.name != stored.name).then_some(line));
+                *bucket = ImportedBucket { mappings: Vec::from_iter(mappings), ..stored.clone() };
+            }
+        }
         let (database, name, bucket) = (database.to_owned(), policy.name.clone(), policy.bucket.clone());
         let object =
             Object::Bucket { database: database.clone(), policy: name.clone(), bucket: bucket.clone() };
         if object.exists(target) {
-            let differs = target.retention_policy(&database, &name).is_some_and(|it| it.bucket != bucket);
-            let line = || format!("{object} already exists with another name or other mappings");
-            plan.extend(Line::Keep, differs.then(line));
             objects.0.push((object, None));
-        } else if let Some(obstacle) = obstacle(schema, &database, policy, target) {
+        } else if stored.is_some() {
+            plan.push(Line::Create, format!("new mappings of {object}"));
+            objects.0.push((object, Some(Command::SetBucket { database, policy: name, bucket })));
+        } else if let Some(obstacle) = obstacle(schema, &database, &policy, target) {
             plan.push(refusal, format!("{object}, because {obstacle}"));
         } else {
             plan.push(Line::Create, object.to_string());
@@ -32,6 +51,23 @@ pub(crate) fn plan_buckets(schema: &Schema, target: &ClusterMeta, refusal: Line,
         }
     }
     objects
+}
+
+/// Removes the mappings that lead to another policy than `own` on the target.
+fn leave_out_taken_mappings(
+    bucket: &mut ImportedBucket,
+    own: (&str, &str),
+    target: &ClusterMeta,
+    plan: &mut Plan,
+) {
+    bucket.mappings.retain(|it| {
+        let found = target.write_destination(&it.database, &it.policy);
+        let other = found.map(|it| (it.0.name.as_str(), it.1.name.as_str())).filter(|it| *it != own);
+        let Some((database, policy)) = other else { return true };
+        let mapping = format!("the mapping db={}&rp={} of bucket {}", it.database, it.policy, bucket.name);
+        plan.push(Line::LeftOut, format!("{mapping}, because it leads to {database}.{policy} on the target"));
+        false
+    });
 }
 
 /// Returns the reason why the target cannot give `policy` its bucket, and what would remove it.

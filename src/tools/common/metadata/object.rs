@@ -32,7 +32,10 @@ impl Object {
             Self::Bucket { database, policy, bucket } => {
                 let id = |bucket: &Bucket| bucket.imported().map(|it| it.id);
                 let found = meta.retention_policy(database, policy).map(|it| &it.bucket);
+                let mut mappings = bucket.imported().into_iter().flat_map(|it| &it.mappings);
+                let stored = found.and_then(Bucket::imported);
                 found.is_some_and(|it| *it != Bucket::Derived && id(it) == id(bucket))
+                    && mappings.all(|it| stored.is_some_and(|stored| stored.mappings.contains(it)))
             }
             Self::User(name) => meta.user(name).is_some(),
             // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.

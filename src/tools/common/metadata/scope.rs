@@ -60,9 +60,11 @@ impl Schema {
 /// `original`.
 fn detach_copy(original: &Database, copy: &mut Database, left_out: &mut Vec<String>) {
     for (policy, copied) in original.policies.iter().zip(&mut copy.policies) {
-        if std::mem::take(&mut copied.bucket) != Bucket::Derived {
+        // The other kinds of bucket derive their names from the database's.
+        if copied.bucket.imported().is_some() {
+            copied.bucket = Bucket::Derived;
             let bucket = describe_bucket(&original.name, &policy.name, &policy.bucket);
-            left_out.push(format!("{bucket}, because a renamed copy does not take over its clients"));
+            left_out.push(format!("{bucket}, because a copy takes over its clients only with its name"));
         }
         left_out.extend(copied.subscriptions.drain(..).map(|subscription| {
             format!(

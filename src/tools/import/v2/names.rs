@@ -100,11 +100,12 @@ pub(super) fn place(buckets: &[&Bucket], mappings: &[Mapping]) -> Result<Vec<Pla
         let mut mappings =
             Vec::from_iter(others.map(|it| BucketMapping { database: it.0.into(), policy: it.1.into() }));
         mappings.sort();
+        let origin = BucketMapping { database: database.into(), policy: policy.into() };
         Ok(Placement {
             database: database.to_owned(),
             policy: policy.to_owned(),
             is_default: valid.is_none() || own.contains(&(database, "")),
-            bucket: ImportedBucket { id: bucket.id.0, name: bucket.name.clone(), mappings },
+            bucket: ImportedBucket { id: bucket.id.0, name: bucket.name.clone(), origin, mappings },
         })
     };
     buckets.iter().map(place_bucket).collect()
