@@ -118,13 +118,15 @@ _tidemark_words() {
         'tidemarkd inspect flags') echo '-config -database -db -retention -rp -snapshot -time -cluster -fill-gaps -measurements -values -path -compressed -help' ;;
         'tidemarkd import-influxdb') ;;
         'tidemarkd import-influxdb -influxdb-version') ;;
+        'tidemarkd import-influxdb -org') ;;
+        'tidemarkd import-influxdb -partial-grants') ;;
         'tidemarkd import-influxdb -config') ;;
         'tidemarkd import-influxdb -host') ;;
         'tidemarkd import-influxdb -username') ;;
         'tidemarkd import-influxdb -password') ;;
         'tidemarkd import-influxdb -work') ;;
         'tidemarkd import-influxdb -subscriptions') ;;
-        'tidemarkd import-influxdb flags') echo '-influxdb-version -config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -reimport -verify -replace -subscriptions -dry-run -help' ;;
+        'tidemarkd import-influxdb flags') echo '-influxdb-version -org -partial-grants -config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -reimport -verify -replace -subscriptions -dry-run -help' ;;
         'tidemarkd export-influxdb') ;;
         'tidemarkd export-influxdb -config') ;;
         'tidemarkd export-influxdb -backup') ;;
@@ -146,15 +148,25 @@ _tidemark_words() {
         'tidemark -database') ;;
         'tidemark -execute') ;;
         'tidemark -type') ;;
-        'tidemark -format') echo 'column csv json ndjson line table vertical markdown' ;;
+        'tidemark -format') echo 'column csv json flatcsv ndjson line table vertical markdown parquet' ;;
         'tidemark -precision') echo 'rfc3339 h m s ms u ns' ;;
         'tidemark -consistency') echo 'any one quorum all' ;;
         'tidemark -node') ;;
         'tidemark -newdb') ;;
+        'tidemark -rp') ;;
+        'tidemark -measurement') ;;
+        'tidemark -start') ;;
+        'tidemark -end') ;;
         'tidemark -path') ;;
         'tidemark -pps') ;;
         'tidemark -rejects') ;;
-        'tidemark flags') echo '-host -port -socket -path-prefix -ssl -unsafeSsl -username -password -database -execute -type -format -precision -pretty -consistency -node -import -newdb -export -path -compressed -pps -resume -rejects -raw -version -help' ;;
+        'tidemark -tags') ;;
+        'tidemark -time') ;;
+        'tidemark -time-format') ;;
+        'tidemark -zone') ;;
+        'tidemark -skip') ;;
+        'tidemark -types') ;;
+        'tidemark flags') echo '-host -port -socket -path-prefix -ssl -unsafeSsl -username -password -database -execute -type -format -precision -pretty -consistency -node -import -newdb -rp -export -measurement -start -end -path -compressed -pps -resume -rejects -raw -tags -time -time-format -zone -skip -decimal-comma -decimal-point -types -keep-last -dry-run -version -help' ;;
         *) return 1 ;;
     esac
 }
