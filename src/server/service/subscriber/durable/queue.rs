@@ -9,7 +9,7 @@
 //! 2. A point leaves only if the sender advances past it, the size limit pushes it out, or its record is
 //!    corrupt or deleted. The [`Ledger`] counts each case.
 //! 3. A sender that keeps up reads nothing from disk.
-//! 4. If someone deletes the files, the backlog is dropped, and the queue continues in a new journal.
+//! 4. If someone deletes the files, their points are dropped, and the queue continues in a new journal.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -282,7 +282,7 @@ impl<D: Disk> Queue<D> {
         self.is_deleted.get() || self.resources().runtime.monotonic_ns() >= self.next_check_ns.get()
     }
 
-    /// Drops the backlog and starts a new journal if its last file is gone, and returns whether it was.
+    /// Opens the journal again if its last file is gone, and returns whether it was.
     /// Requires `append_lock`. After an error or a cancellation, the next call continues.
     async fn restart_if_deleted(&self) -> Result<bool> {
         if !self.is_deleted.get() {
@@ -297,11 +297,14 @@ impl<D: Disk> Queue<D> {
             }
             self.is_deleted.set(true);
             self.saved_state.reopen_at_next_save();
-            self.drop_deleted_backlog(DropCause::Deletion);
         }
         // Closing may fail, but must come first, or it could add a segment to the new directory.
         let _ = self.journal().close().await;
-        let Opened { journal, end, .. } = self.files.open(self.end()).await?;
+        let Opened { journal, end, last_record } = self.files.open(self.end()).await?;
+        // If older segments remain, they are delivered, and the sender counts the gap when it gets there.
+        if last_record.is_none_or(|record| record.end() <= self.position()) {
+            self.drop_deleted_backlog(DropCause::Deletion);
+        }
         self.journal.replace(Rc::new(journal));
         self.ledger.borrow_mut().set_end(end);
         self.is_deleted.set(false);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_lite::future::{or, zip};
 use tidemark_engine::Error;
+use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
 use tidemark_meta::SubscriptionId;
 use tidemark_runtime::Runtime;
@@ -181,6 +182,21 @@ fn corruption_loses_only_its_record_and_is_counted_exactly() {
             assert_eq!((subject.status().dropped, subject.reported.get()), (100, 100));
         });
     }
+}
+
+#[test]
+fn deletion_of_the_last_segment_keeps_the_older_ones() {
+    simulate(1, async |runtime| {
+        let subject = Subject::open(&runtime, SimDisk::new(1), LARGE).await;
+        subject.append(25).await;
+        subject.disk.remove_file(&segments(&subject.disk)[2].0).await.expect("failed to remove the file");
+        runtime.sleep(Duration::from_secs(2)).await;
+        subject.append(1).await;
+        subject.maintain().await;
+        let subject = subject.crash(|_| ()).await;
+        assert_eq!(subject.drain().await, Vec::from_iter((0..2_000).chain(2_500..2_600)));
+        assert_eq!(subject.status().dropped, 500);
+    });
 }
 
 #[test]
