@@ -7,8 +7,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use ring::digest::{SHA256, digest};
 use tidemark_cli::outln;
 use tidemark_influxql::quote_ident;
+use tidemark_meta::TokenHash;
 use tidemark_shell::connection::{Address, Connection, RequestError, Target, percent_decode};
 use tidemark_shell::socket::WaitHooks;
 
@@ -50,7 +52,7 @@ pub(crate) fn is_url(source: &Path) -> bool {
 /// Compares the InfluxDB at `url` with the target, and returns whether they are equal. With `replace`, first
 /// copies the values that are missing or different.
 pub(crate) fn running(url: &str, client: &AdminClient, replace: bool) -> Result<bool> {
-    let (connection, mut copied) = (connect(url, client.connection.target().unsafe_ssl)?, 0);
+    let (connection, mut copied) = (connect(url, client)?, 0);
     for _ in 0..PASSES_MAX {
         let (source, target) = (Server::new(&connection, true), Server::new(&client.connection, false));
         let (initial, mut report) = ([source.continuity(), target.continuity()], Report::new(Mode::Exact));
@@ -78,23 +80,26 @@ pub(crate) fn running(url: &str, client: &AdminClient, replace: bool) -> Result<
     Err(format!("the comparison was interrupted {PASSES_MAX} times; run the command again").into())
 }
 
-fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
+fn connect(url: &str, client: &AdminClient) -> Result<Connection> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
     if url.contains('?') {
         return Err("the URL cannot have parameters; give the login as http://USER:PASSWORD@HOST:PORT".into());
     }
     let (username, password) = login.split_once(':').unwrap_or((login, ""));
+    let is_from_variable = password.is_empty();
     let [username, password] =
         [(username, "INFLUX_USERNAME"), (password, "INFLUX_PASSWORD")].map(|it| match it {
             ("", variable) => std::env::var(variable).unwrap_or_default(),
             (text, _) => percent_decode(text),
         });
     // The variable also holds the credentials for Tidemark, and InfluxDB must not learn one of its tokens.
-    let is_token = username.is_empty() || tidemark_influxql::is_token_secret(&password);
+    let is_token = username.is_empty()
+        || tidemark_influxql::is_token_secret(&password)
+        || (is_from_variable && has_token(client, &password)?);
     let password = if is_token { String::new() } else { password };
     let address = Address::parse(&format!("{scheme}://{rest}"), false)?;
-    let url = address.url();
+    let (url, unsafe_ssl) = (address.url(), client.connection.target().unsafe_ssl);
     let connection =
         Connection::new(Target { address, unix: None, unsafe_ssl, username, password }, WaitHooks::default());
     // Only Tidemark has this route.
@@ -112,6 +117,13 @@ fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
         }
         Err(failure) => Err(Error::from(failure).context(format!("failed to reach InfluxDB at {url}"))),
     }
+}
+
+/// Returns whether `secret` is a token of the target. An imported one can have any form.
+fn has_token(client: &AdminClient, secret: &str) -> Result<bool> {
+    let mut hash = TokenHash([0; 32]);
+    hash.0.copy_from_slice(digest(&SHA256, secret.as_bytes()).as_ref());
+    Ok(client.metadata()?.users.by_token(&hash).is_some())
 }
 
 /// Converts a duration such as `168h0m0s`. Only the infinite `0s` has no hours.
