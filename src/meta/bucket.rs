@@ -102,7 +102,43 @@ impl ImportedBucket {
                 .all(|it| is_name(&it.database) && it.policy.len() <= BUCKET_NAME_BYTES_MAX)
     }
 
+    /// Returns the bucket with another name and origin. A plain name that differs from the database's gets a
+    /// mapping, which keeps a new database from taking that name.
+    pub fn renamed(&self, name: &str, origin: BucketMapping) -> Self {
+        let mut mappings = self.mappings.clone();
+        if name != self.name {
+            // An imported default comes with a mapping that names a policy, and stays.
+            if !mappings.iter().any(|it| it.database == self.name && !it.policy.is_empty()) {
+                mappings.retain(|it| it.database != self.name);
+            }
+            if !name.contains('/') && name != origin.database && !self.has_mapping(name, "") {
+                mappings.push(BucketMapping { database: name.to_owned(), policy: String::new() });
+                mappings.sort();
+            }
+        }
+        Self { id: self.id, name: name.to_owned(), origin, mappings }
+    }
+
     pub fn has_mapping(&self, database: &str, policy: &str) -> bool {
         self.mappings.iter().any(|it| it.database == database && it.policy == policy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mapping_of_a_plain_name_follows_renames() {
+        let mapping =
+            |database: &str, policy: &str| BucketMapping { database: database.into(), policy: policy.into() };
+        let (origin, imported) = (mapping("db", "raw"), vec![mapping("home", ""), mapping("home", "p")]);
+        let mut bucket =
+            ImportedBucket { id: 1, name: "home".into(), origin: origin.clone(), mappings: imported.clone() };
+        for (name, is_mapped) in [("a", true), ("a", true), ("b", true), ("db/raw", false), ("db", false)] {
+            bucket = bucket.renamed(name, origin.clone());
+            let expected = is_mapped.then(|| mapping(name, "")).into_iter().chain(imported.clone());
+            assert_eq!(bucket.mappings, Vec::from_iter(expected), "{name}");
+        }
     }
 }

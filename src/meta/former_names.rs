@@ -47,8 +47,11 @@ impl ClusterMeta {
             return;
         }
         for (at, old) in before.iter().enumerate() {
+            let has_same_names = |new: &Arc<DatabaseInfo>| {
+                Arc::ptr_eq(old, new) || (old.name == new.name && policy_names(old).eq(policy_names(new)))
+            };
             // A drop moves the later databases up by one.
-            if self.databases.iter().skip(at.saturating_sub(1)).take(2).any(|new| Arc::ptr_eq(old, new)) {
+            if self.databases.iter().skip(at.saturating_sub(1)).take(2).any(has_same_names) {
                 continue;
             }
             for (name, policy) in policy_names(old) {

@@ -1,5 +1,6 @@
 //! Keeps the invariants of [`Bucket`].
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::access::policy_mut;
@@ -51,39 +52,66 @@ pub(super) fn take_name(database: &mut DatabaseInfo, name: &str) {
 /// databases that preceded the command.
 pub(super) fn settle_names(meta: &mut ClusterMeta, before: &[Arc<DatabaseInfo>]) -> Result<(), MetaError> {
     for at in 0..meta.databases.len() {
-        if before.get(at).is_some_and(|it| Arc::ptr_eq(it, &meta.databases[at])) {
+        // A drop moves the later databases up by one.
+        let candidates = || before.iter().skip(at).take(2);
+        if candidates().any(|it| Arc::ptr_eq(it, &meta.databases[at])) {
             continue;
         }
         let new = Arc::clone(&meta.databases[at]);
-        let change = Change { old: before.iter().find(|it| it.name == new.name).map(Arc::as_ref), new: &new };
-        let mut moves = Vec::new();
+        let change = Change::between(candidates().find(|it| it.name == new.name).map(Arc::as_ref), &new);
+        // A command may change every database, but gives names in only one.
+        if change.given.is_empty() {
+            continue;
+        }
+        let mut moves = HashMap::new();
         for (holder, bucket) in meta.imported_buckets() {
             let heir = change.heir(holder, bucket);
-            let is_free = |heir: &RetentionPolicyInfo| {
-                heir.bucket == Bucket::Derived && moves.iter().all(|(_, _, name)| *name != heir.name)
-            };
+            let is_free =
+                |heir: &RetentionPolicyInfo| heir.bucket == Bucket::Derived && !moves.contains_key(&heir.id);
             let keeper = heir.map_or(holder, |heir| (&*new, heir));
-            let (database, policy) = (holder.0.name.clone(), holder.1.name.clone());
             if heir.is_some_and(|heir| !is_free(heir)) || change.diverts(keeper, bucket) {
+                let (database, policy) = (holder.0.name.clone(), holder.1.name.clone());
                 return Err(MetaError::BucketInUse { database, policy });
             }
-            moves.extend(heir.map(|heir| (database, policy, heir.name.clone())));
+            if let Some(heir) = heir {
+                moves.extend([(holder.1.id, Bucket::Derived), (heir.id, holder.1.bucket.clone())]);
+            }
         }
-        for (database, policy, heir) in moves {
-            let bucket = std::mem::take(&mut policy_mut(meta, &database, &policy)?.bucket);
-            policy_mut(meta, &new.name, &heir)?.bucket = bucket;
+        for database in &mut meta.databases {
+            for at in 0..database.retention_policies.len() {
+                if let Some(bucket) = moves.remove(&database.retention_policies[at].id) {
+                    Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]).bucket = bucket;
+                }
+            }
         }
     }
     Ok(())
 }
 
-/// The databases that have one name before and after a command.
+/// Returns each policy with its name, and the default one again with an empty name.
+fn named_policies(database: &DatabaseInfo) -> impl Iterator<Item = (&str, &Arc<RetentionPolicyInfo>)> {
+    let named = database.retention_policies.iter().map(|policy| (policy.name.as_str(), policy));
+    named.chain(database.retention_policy("").map(|policy| ("", policy)))
+}
+
+/// What a command has done to the names in one database.
 struct Change<'a> {
-    old: Option<&'a DatabaseInfo>,
     new: &'a DatabaseInfo,
+    /// The names that did not lead to their policies before the command.
+    given: HashMap<&'a str, &'a Arc<RetentionPolicyInfo>>,
 }
 
 impl<'a> Change<'a> {
+    /// `old` is the database that had the name of `new` before the command.
+    fn between(old: Option<&DatabaseInfo>, new: &'a DatabaseInfo) -> Self {
+        let former: HashSet<_> =
+            old.into_iter().flat_map(named_policies).map(|(name, it)| (name, it.id)).collect();
+        Self {
+            new,
+            given: named_policies(new).filter(|(name, it)| !former.contains(&(*name, it.id))).collect(),
+        }
+    }
+
     /// Returns the policy to which the command gave these names, unless it is `holder`.
     fn taker(
         &self,
@@ -91,9 +119,7 @@ impl<'a> Change<'a> {
         policy: &str,
         holder: FoundPolicy<'_>,
     ) -> Option<&'a Arc<RetentionPolicyInfo>> {
-        let found = Some(self.new).filter(|it| it.name == database)?.retention_policy(policy)?;
-        let former = self.old.and_then(|it| it.retention_policy(policy)).map(|it| it.id);
-        (found.id != holder.1.id && former != Some(found.id)).then_some(found)
+        self.given.get(policy).copied().filter(|it| self.new.name == database && it.id != holder.1.id)
     }
 
     /// Like [`Self::taker`], for a bucket's name. As in InfluxDB 2, a database may have another default than
@@ -111,8 +137,9 @@ impl<'a> Change<'a> {
     }
 
     /// Returns whether the command gave the name or a mapping of `bucket` to another policy than `holder`.
+    /// A plain name alone is no claim on the default of that database, which may be another bucket.
     fn diverts(&self, holder: FoundPolicy<'_>, bucket: &ImportedBucket) -> bool {
-        self.taker_of_name(&bucket.name, holder).is_some()
+        (bucket.name.contains('/') && self.taker_of_name(&bucket.name, holder).is_some())
             || bucket.mappings.iter().any(|it| self.taker(&it.database, &it.policy, holder).is_some())
     }
 }
@@ -181,7 +208,7 @@ mod tests {
         for (name, bucket) in [
             ("garden._bucket", Bucket::Derived),
             ("yard.named", Bucket::Plain),
-            ("ha.autogen", imported(0xab, "home", &["a.autogen", "old.", "old.p"])),
+            ("ha.autogen", imported(0xab, "home", &["a.autogen", "home.", "old.", "old.p"])),
             ("a.raw", imported(2, "a", &[])),
             ("b.day", Bucket::Derived),
             ("b.raw", imported(3, "b", &[])),
@@ -284,6 +311,21 @@ mod tests {
         let command = Command::CreateDatabase { name: "old".into(), spec: None, autocreate: true };
         assert_eq!(run(&mut meta, command), refusal);
         rename(&mut meta, "ha", None, "home");
+    }
+
+    #[test]
+    fn plain_name_leaves_a_default_that_is_not_mapped_to_the_bucket() {
+        let mut meta = ClusterMeta::default();
+        for (name, bucket) in [("b.x", imported(1, "c", &[])), ("ha.raw", imported(2, "b", &["b.autogen"]))] {
+            create(&mut meta, name);
+            set(&mut meta, name, bucket).unwrap();
+        }
+        rename(&mut meta, "b", None, "away");
+        rename(&mut meta, "away", None, "b");
+        run(&mut meta, Command::DropDatabase { name: "b".into() }).unwrap();
+        create(&mut meta, "b.x");
+        assert_eq!(name_of(meta.write_destination("b", "")), "b.x");
+        assert_eq!(name_of(meta.find_bucket("b")), "ha.raw");
     }
 
     #[test]

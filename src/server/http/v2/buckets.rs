@@ -203,7 +203,7 @@ async fn update(request: &Request<'_>, id: &str, body: RequestBody) -> Result<Va
         (Some(_), Bucket::Plain) => request.set_bucket(&found, Bucket::Derived).await?,
         (Some(name), Bucket::Imported(old)) => {
             let origin = BucketMapping { database: renamed.database.into(), policy: renamed.policy.into() };
-            let new = ImportedBucket { name: name.to_owned(), origin, ..ImportedBucket::clone(old) };
+            let new = old.renamed(name, origin);
             request.set_bucket(&found, Bucket::Imported(Arc::new(new))).await?;
         }
     }
