@@ -41,6 +41,11 @@ impl Plan {
         self.lines.extend(texts.into_iter().map(|text| (kind, text.to_string())));
     }
 
+    #[cfg(test)]
+    pub(crate) fn texts(&self, kind: Line) -> Vec<&str> {
+        self.lines.iter().filter(|it| it.0 == kind).map(|it| it.1.as_str()).collect()
+    }
+
     /// Prints the plan and, unless this is a dry run, calls `run` with whether nothing is missing from it.
     pub(crate) fn carry_out(self, is_dry_run: bool, run: impl FnOnce(bool) -> Result<bool>) -> Result<bool> {
         let is_complete = self.print()?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{Bucket, ClusterMeta, Command, FoundPolicy, ImportedBucket, PLAIN_POLICY};
 
+use super::containers::foresee_buckets;
 use super::object::{Object, Objects};
 use super::{Policy, Schema};
 use crate::common::plan::{Line, Plan};
@@ -18,7 +19,14 @@ use crate::common::plan::{Line, Plan};
 /// otherwise grant access to the points that the target had in it.
 pub(crate) fn plan_buckets(schema: &Schema, target: &ClusterMeta, refusal: Line, plan: &mut Plan) -> Objects {
     let mut objects = Objects::default();
+    // With a conflict, no policy is created, so none takes over a bucket.
+    let foreseen = if refusal == Line::Conflict { None } else { foresee_buckets(schema, target) };
     for (database, policy) in schema.policies().filter(|(_, policy)| policy.bucket != Bucket::Derived) {
+        let holder = |meta: &ClusterMeta| {
+            Some(meta.bucket_by_id(&format!("{:016x}", policy.bucket.imported()?.id))?.1.id)
+        };
+        // A bucket that a new policy takes over is compared as it will be by then.
+        let target = foreseen.as_ref().filter(|it| holder(it) != holder(target)).unwrap_or(target);
         let mut policy = policy.clone();
         let stored = target.retention_policy(database, &policy.name).and_then(|it| it.bucket.imported());
         let stored = stored.filter(|it| policy.bucket.imported().is_some_and(|new| new.id == it.id));
@@ -109,10 +117,65 @@ fn obstacle(schema: &Schema, database: &str, policy: &Policy, target: &ClusterMe
 
 #[cfg(test)]
 mod tests {
-    use tidemark_meta::Feature;
+    use tidemark_meta::apply::apply;
+    use tidemark_meta::{BucketMapping, ContainerName, Feature, RenamePlan};
 
     use super::*;
-    use crate::common::metadata::Database;
+    use crate::common::metadata::{Database, plan_containers};
+
+    fn schema(name: &str, bucket: Bucket) -> Schema {
+        let policies = vec![Policy { name: "autogen".into(), bucket, ..Policy::default() }];
+        let database =
+            Database { name: name.into(), default_policy: "autogen".into(), policies, ..Database::default() };
+        Schema { databases: vec![database], ..Schema::default() }
+    }
+
+    /// Returns `ha.autogen` as the bucket `home`, which also has the writes to `old`.
+    fn home() -> Schema {
+        let origin = BucketMapping { database: "ha".into(), policy: "autogen".into() };
+        let mappings = vec![BucketMapping { database: "old".into(), policy: String::new() }];
+        schema(
+            "ha",
+            Bucket::Imported(Arc::new(ImportedBucket { id: 1, name: "home".into(), origin, mappings })),
+        )
+    }
+
+    /// Plans a restore, and carries it out unless it has a conflict.
+    fn restore(schema: &Schema, target: &mut ClusterMeta) -> Plan {
+        let mut plan = Plan::default();
+        let mut objects = plan_containers(schema, target, &mut plan);
+        objects.append(plan_buckets(schema, target, Line::LeftOut, &mut plan));
+        if plan.texts(Line::Conflict).is_empty() {
+            for command in objects.0.iter().filter_map(|it| it.1.as_ref()) {
+                apply(target, command).unwrap();
+            }
+            assert!(objects.0.iter().all(|it| it.0.exists(target)));
+        }
+        plan
+    }
+
+    #[test]
+    fn plan_says_that_a_restored_policy_takes_over_its_bucket() {
+        let mut target = ClusterMeta::default();
+        restore(&home(), &mut target);
+        let from = ContainerName { database: "ha".into(), retention_policy: None };
+        let plan = RenamePlan::new(&target, from, "broken").unwrap();
+        apply(&mut target, &Command::Rename { plan }).unwrap();
+        let plan = restore(&home(), &mut target);
+        let note = "retention policy ha.autogen takes over the bucket home from broken.autogen";
+        assert_eq!(plan.texts(Line::Note), [note]);
+        assert!(plan.texts(Line::LeftOut).is_empty());
+        assert_eq!(target.find_bucket("home").unwrap().0.name, "ha");
+    }
+
+    #[test]
+    fn name_that_is_mapped_on_the_target_is_a_conflict() {
+        let mut target = ClusterMeta::default();
+        restore(&home(), &mut target);
+        let plan = restore(&schema("old", Bucket::Derived), &mut target);
+        let conflict = plan.texts(Line::Conflict).concat();
+        assert!(conflict.contains("mapped to ha.autogen") && conflict.contains("-newdb"), "{conflict}");
+    }
 
     #[test]
     fn only_stored_buckets_need_an_upgraded_target() {

@@ -1,8 +1,11 @@
 //! Plans and creates what must exist before the points: databases, policies, users, tokens and grants.
 
+use std::collections::HashMap;
+
 use tidemark_influxql::duration::format_duration_go;
+use tidemark_meta::apply::apply;
 use tidemark_meta::{
-    ClusterMeta, Command, Grant, NO_PASSWORD, RetentionPolicyChange, RetentionPolicyInfo,
+    ClusterMeta, Command, Grant, MetaError, NO_PASSWORD, RetentionPolicyChange, RetentionPolicyInfo,
     RetentionPolicySpec, TokenInfo, UserInfo, WriteLimitsChange,
 };
 
@@ -18,25 +21,70 @@ const BCRYPT_COST_MAX: u32 = 14;
 const TOKENS_PER_COMMAND: usize = 200;
 
 pub(crate) fn plan_containers(schema: &Schema, target: &ClusterMeta, plan: &mut Plan) -> Objects {
-    let mut planner = Planner { schema, target, plan, expected: Objects::default() };
-    schema.databases.iter().for_each(|database| planner.add_database(database));
+    let mut planner = Planner::with_databases(schema, target, plan);
     schema.users.iter().for_each(|user| planner.add_user(user));
     planner.expected
+}
+
+/// Returns `target` as it will be with the databases and policies of `schema`, if it has imported buckets.
+pub(super) fn foresee_buckets(schema: &Schema, target: &ClusterMeta) -> Option<ClusterMeta> {
+    Planner::with_databases(schema, target, &mut Plan::default()).foreseen
 }
 
 struct Planner<'a> {
     schema: &'a Schema,
     target: &'a ClusterMeta,
+    /// The target with the databases and policies planned so far. `None` if it has no imported buckets.
+    foreseen: Option<ClusterMeta>,
     plan: &'a mut Plan,
     expected: Objects,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn with_databases(schema: &'a Schema, target: &'a ClusterMeta, plan: &'a mut Plan) -> Self {
+        let foreseen = target.imported_buckets().next().map(|_| target.clone());
+        let mut planner = Self { schema, target, foreseen, plan, expected: Objects::default() };
+        schema.databases.iter().for_each(|database| planner.add_database(database));
+        planner
+    }
+
     /// `detail` ends the line of an object that is created.
     fn expect(&mut self, object: Object, detail: &str, command: Command) {
         let is_new = !object.exists(self.target);
         self.plan.extend(Line::Create, is_new.then(|| format!("{object}{detail}")));
+        if is_new
+            && matches!(object, Object::Database(_) | Object::Policy { .. } | Object::DefaultPolicy { .. })
+        {
+            self.foresee(&object, &command);
+        }
         self.expected.0.push((object, is_new.then_some(command)));
+    }
+
+    /// Reports what `command` does to the target's imported buckets, by applying it to a copy.
+    fn foresee(&mut self, object: &Object, command: &Command) {
+        let Some(before) = &mut self.foreseen else { return };
+        let mut after = before.clone();
+        match apply(&mut after, command) {
+            Ok(_) => {
+                let holders: HashMap<_, _> =
+                    after.imported_buckets().map(|(it, bucket)| (bucket.id, it.1.id)).collect();
+                for ((database, policy), bucket) in before.imported_buckets() {
+                    if holders.get(&bucket.id) != Some(&policy.id) {
+                        let former = format!("{}.{}", database.name, policy.name);
+                        let text = format!("{object} takes over the bucket {} from {former}", bucket.name);
+                        self.plan.push(Line::Note, text);
+                    }
+                }
+                *before = after;
+            }
+            Err(MetaError::BucketInUse { database, policy }) => {
+                let reason = format!("that name is mapped to {database}.{policy} on the target");
+                let remedy = "restore the database with -newdb, or change that name in the source";
+                self.plan.push(Line::Conflict, format!("{object}, because {reason}; {remedy}"));
+            }
+            // The run reports other failures, and continues with the next object.
+            Err(_) => {}
+        }
     }
 
     fn keep(&mut self, object: &Object, difference: &str) {
