@@ -244,9 +244,12 @@ impl<'a> Survey<'a> {
             && table.columns.iter().all(|column| column.role != Role::TagList)
             && table.columns.iter().filter(is_name).map(|column| column.role).eq([Role::Measurement]);
         if may_be_plain && !self.has_measurement_need && self.options.measurement.as_ref() != Some(name) {
+            // `-tags` turns the likely tags that it omits into fields.
+            let is_tag = |it: &&Column| is_name(it) || matches!(it.role, Role::Tag | Role::LikelyTag);
             self.needs.push(format!(
-                "-measurement would replace {} in column \"name\": add -tags name or -types name=ignore",
-                excerpt(name)
+                "-measurement would replace {} in column \"name\": add -types name=ignore or {}",
+                excerpt(name),
+                list_flag("tags", table.columns.iter().filter(is_tag).map(|column| &column.name))
             ));
         }
     }

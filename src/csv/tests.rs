@@ -294,7 +294,9 @@ fn time_format_cannot_skip_a_unit() {
 
 #[test]
 fn measurement_flag_does_not_drop_a_column() {
-    refused("name,time,v\nAlice,@,1", "-m m", &["-tags name or -types name=ignore"]);
+    refused("name,time,v\nAlice,@,1", "-m m", &["-types name=ignore or -tags name"]);
+    refused("name,host,time,v\nAlice,a,@,1", "-m m", &["-types name=ignore or -tags name,host"]);
+    check("name,host,time,v\nAlice,a,@,1", "-m m -types name=ignore", &["m,host=a v=1 @"]);
     check("name,time,v\nAlice,@,1", "-m m -types name=ignore", &["m v=1 @"]);
     check("name,time,v\nm,@,1", "-m m", &["m v=1 @"]);
     assert!(mapping("name,tags,time,v\na,,@,1", "-m m").contains("replaced by -measurement"));
