@@ -78,7 +78,9 @@ impl<'a> TagSample<'a> {
 
     /// Returns the filters as a `WHERE` clause with a leading space, or nothing if there are none.
     pub(super) fn condition(&self) -> String {
-        String::from_iter(self.filters.iter().map(SeriesFilter::to_string)).replacen(" AND", " WHERE", 1)
+        // In `SHOW TAG VALUES`, `value` is a column of the result, so only `add` filters that tag.
+        let filters = self.filters.iter().filter(|filter| filter.key != "value");
+        String::from_iter(filters.map(SeriesFilter::to_string)).replacen(" AND", " WHERE", 1)
     }
 
     pub(super) fn add(&mut self, key: String, value: String) {
@@ -139,6 +141,18 @@ mod tests {
         assert!(depth(&paths, &[]) <= 14);
         assert!(depth(&["東京", "大阪", "京都", "札幌", "福岡"].map(String::from), &[]) <= 3);
         assert!(depth(&["", "a", "aa", "aaa", "A"].map(String::from), &[]) <= 4);
+    }
+
+    #[test]
+    fn tag_called_value_is_filtered_locally() {
+        let [_, high] = SeriesFilter::dividing("value", vec!["a", "b"]).unwrap();
+        let filters = [high];
+        let mut sample = TagSample::new(&filters);
+        assert_eq!(sample.condition(), "");
+        for value in ["a", "b", "c"] {
+            sample.add("value".to_owned(), value.to_owned());
+        }
+        assert_eq!(sample.tags["value"].kept, ["b", "c"]);
     }
 
     #[test]
