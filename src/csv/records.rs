@@ -133,7 +133,7 @@ impl<'a> Records<'a> {
                 return Ok(false);
             }
             let line = self.record.raw.trim_end_matches(['\r', '\n']);
-            self.text.is_rejects |= self.line_number == 1 && line == REJECTS_HEADING;
+            self.text.is_rejects |= self.line_number == 1 && self.is_rejects_heading(line);
             if self.line_number > self.dialect.skip && !line.is_empty() && !self.is_comment(line) {
                 self.read_record()?;
                 if self.record.filled_len() > 0 {
@@ -143,9 +143,14 @@ impl<'a> Records<'a> {
         }
     }
 
+    /// Returns whether a line is the heading, which a spreadsheet may quote and pad with empty cells.
+    fn is_rejects_heading(&self, line: &str) -> bool {
+        line.trim_end_matches(char::from(self.dialect.separator)).trim_matches('"') == REJECTS_HEADING
+    }
+
     fn is_comment(&self, line: &str) -> bool {
         // A spreadsheet quotes the comments of a rejects file.
-        if line.starts_with("\"# error: ") || line.starts_with("\"#? ") {
+        if self.text.is_rejects && (line.starts_with("\"# error: ") || line.starts_with("\"#? ")) {
             return true;
         }
         if !line.starts_with('#') {

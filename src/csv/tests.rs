@@ -7,7 +7,7 @@ use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::format::put_string;
 use tidemark_model::FieldType;
 
-use crate::records::{Dialect, Records};
+use crate::records::{Dialect, REJECTS_HEADING, Records};
 use crate::row::without_apostrophe;
 use crate::{Converter, Error, Flags, Options, Outcome, Plan, Schema, duplicates};
 
@@ -331,7 +331,16 @@ fn tag_values_are_neither_split_nor_padded() {
 
 #[test]
 fn rejects_can_be_saved_by_a_spreadsheet() {
-    check("time,v\n\"# error: line 2, column \"\"v\"\"\",\n@,1", "-m m", &["m v=1 @"]);
+    let rows = "time,v\n\"# error: line 2, column \"\"v\"\"\",\n@,1";
+    for (before, after) in [("", ""), ("", ","), ("\"", "\""), ("\"", "\",")] {
+        check(&format!("{before}{REJECTS_HEADING}{after}\n{rows}"), "-m m", &["m v=1 @"]);
+    }
+}
+
+#[test]
+fn quoted_cell_is_no_comment_in_other_files() {
+    let text = "s,time,v\n\"# error: disk, full\",@,1";
+    check(text, "-m m -types s=string", &["m s=\"# error: disk, full\",v=1 @"]);
 }
 
 #[test]
