@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::records::Record;
 use crate::row::Role;
-use crate::time_format::{ISO_DATE, TimeFormat};
+use crate::time_format::{RFC_3339, TimeFormat};
 
 #[derive(Default)]
 pub(crate) struct Annotations {
@@ -132,7 +132,7 @@ impl Declaration {
         match self.data_type.split_once(':').map(|(_, format)| format) {
             None => Ok(None),
             Some("number") => Ok(Some(TimeFormat::Epoch(options.precision.unwrap_or(Precision::Nanosecond)))),
-            Some("RFC3339" | "RFC3339Nano") => TimeFormat::pattern(ISO_DATE).map(Some),
+            Some("RFC3339" | "RFC3339Nano") => TimeFormat::pattern(RFC_3339).map(Some),
             Some(layout) => TimeFormat::go_layout(layout).map(Some),
         }
     }

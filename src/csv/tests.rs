@@ -283,6 +283,12 @@ fn interval_is_not_read_as_an_offset() {
     refused("t;v\n25.01.2024 08:00-09:00;1", "-m m -time-format %d.%m.%Y %H:%M", &["interval"]);
     check("t;v\n25.01.2024 01:00-05:00;1", "-m m -time-format %d.%m.%Y%z", &["m v=1 2024-01-25T06:00:00"]);
     check("time,v\n2024-01-24T20:30:00-03:30,1", "-m m", &["m v=1 @"]);
+    check("time,v\n2024-01-25T10:00-05:00,1", "-m m", &["m v=1 2024-01-25T15:00:00"]);
+    for time in ["10:00-11:00", "03:00-03:30", "23:00-00:00", "10:00-04:56"] {
+        refused(&format!("time,v\n2024-01-25T{time},1"), "-m m", &["interval"]);
+    }
+    let declared = "#datatype measurement,double,dateTime:RFC3339\nm,v,t\nm,1,1850-01-01T00:00:00-04:56";
+    check(declared, "", &["m v=1 1850-01-01T04:56:00"]);
     assert!(mapping("time,v\n@,1", flags).contains("-zone has no effect"));
 }
 

@@ -9,6 +9,8 @@ use crate::options::flag;
 
 pub(crate) const SECOND_NS: i128 = 1_000_000_000;
 pub(crate) const ISO_DATE: &str = "%Y-%m-%d";
+/// Reads the same times as [`ISO_DATE`], but states that they have an offset.
+pub(crate) const RFC_3339: &str = "%Y-%m-%d%z";
 
 /// A time as a cell states it, in nanoseconds since 1970-01-01 00:00.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -79,7 +81,7 @@ impl TimeFormat {
         match self {
             Self::Epoch(unit) => read_epoch(cell, *unit).map(Stamp::Utc),
             Self::Pattern { text, items } => {
-                if text == ISO_DATE
+                if (text == ISO_DATE || text == RFC_3339)
                     && let Ok(time) = DateTime::parse_from_rfc3339(cell)
                 {
                     return Some(Stamp::Utc(nanoseconds(time.naive_utc())));
@@ -98,7 +100,7 @@ fn skips_a_unit(items: &[Item<'_>]) -> bool {
 }
 
 /// Returns whether the offset of a time may be the end of an interval, as in `10:00-10:15`. It may if it is
-/// negative, unless it follows seconds and some zone has it.
+/// negative, unless some zone has it and it follows seconds, or `T` and a time that is no earlier.
 pub(crate) fn may_be_interval(cell: &str) -> bool {
     let rest = cell.trim_end_matches(|char: char| char.is_ascii_digit() || matches!(char, ':' | ' '));
     let Some(start) = rest.strip_suffix(['-', '\u{2212}']).filter(|start| !start.is_empty()) else {
@@ -111,7 +113,14 @@ pub(crate) fn may_be_interval(cell: &str) -> bool {
         "30" => matches!(hours, "02" | "03" | "04" | "09"),
         _ => false,
     };
-    !is_real || start.bytes().filter(|byte| *byte == b':').count() < 2
+    let is_backward = || {
+        let (_, clock) = start.rsplit_once('T')?;
+        let minute = if minutes.ends_with("30") { 30 } else { 0 };
+        let end = NaiveTime::from_hms_opt(hours.parse().ok()?, minute, 0)?;
+        // As an end, 00:00 is the next midnight.
+        Some(end != NaiveTime::MIN && end <= read_clock(clock)?.0)
+    };
+    !is_real || start.bytes().filter(|byte| *byte == b':').count() < 2 && is_backward() != Some(true)
 }
 
 /// Reads a decimal number exactly, which a float could not.
