@@ -11,6 +11,7 @@ use crate::header::{Header, is_flux, is_time_name, own_time_column};
 use crate::options::Options;
 use crate::records::{Dialect, Record, Records, split_annotation};
 use crate::row::{Row, Table};
+use crate::time_detector::is_date;
 
 pub(crate) struct Tables<'a> {
     pub records: Records<'a>,
@@ -73,6 +74,7 @@ impl<'a> Tables<'a> {
                 if self.table.is_none()
                     && !self.is_annotated
                     && !is_flux(header)
+                    && !has_only_names(header)
                     && !header.cells().chain(any_cells(header)).any(is_time) =>
             {
                 Err(Error::refusal(format!(
@@ -84,6 +86,12 @@ impl<'a> Tables<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns whether a record has several cells, none of which is a date or a number.
+fn has_only_names(record: &Record) -> bool {
+    any_cells(record).filter(|cell| !cell.is_empty()).count() > 1
+        && !any_cells(record).any(|cell| is_date(cell) || cell.parse::<f64>().is_ok())
 }
 
 /// Splits a record at every separator, because a single line does not show which one the file uses.

@@ -321,6 +321,8 @@ fn second_header_must_repeat_the_first() {
 fn file_without_rows_needs_a_header() {
     check("time,v\n", "-m m", &[]);
     check("Datum,v\n", "-m m -time Datum", &[]);
+    check("entity_id,state,last_changed\n", "-m m", &[]);
+    refused("@,on\n", "-m m", &["no rows"]);
     refused("@,1\n", "-m m", &["no rows"]);
     refused("foo bar baz\n", "-m m", &["no rows"]);
     refused("time,v\n1700000000,1\n", "-m m -skip 1", &["no rows"]);
