@@ -108,7 +108,7 @@ fn bare_name(cell: &str) -> &str {
 fn names_columns(row: Row<'_>) -> bool {
     let Some(&column) = row.table.time_columns.first() else { return false };
     let (time, columns) = (row.cell(column), &row.table.columns);
-    if time.starts_with(|char: char| char.is_ascii_digit()) {
+    if bare_name(time).is_empty() || time.starts_with(|char: char| char.is_ascii_digit()) {
         return false;
     }
     let is_time = |name: &str| {

@@ -314,6 +314,7 @@ fn second_header_must_repeat_the_first() {
         refused(&format!("time,a,b\n@,1,100\n{header}\n@,100,1"), "-m m", &["line 3 is a header"]);
     }
     check("time,a\n@,1\n\u{feff}time,a\n@,1", "-m m", &["m a=1 @", "m a=1 @"]);
+    check("time,kind,v\n@,time,1\n,time,2\n", "-m m -tags kind", &["m,kind=time v=1 @", "line 3"]);
     check("time;s\nJan 25, 2024;time", "-m m -zone UTC -tags ''", &["m s=\"time\" @"]);
 }
 
