@@ -1,8 +1,8 @@
 //! Finds two rows of which one would overwrite a value of the other, in a file whose order does not rule
 //! that out.
 //!
-//! One pass finds, with Bloom filters, the series and times that may occur twice. Only their values are then
-//! compared, in one pass for each range of hashes that fits in memory.
+//! One pass finds the series and times that may occur twice, with a Bloom filter if the file is large. Only
+//! their values are then compared, in one pass for each range of hashes that fits in memory.
 
 use std::collections::HashMap;
 
@@ -17,6 +17,8 @@ use crate::records::Open;
 pub(crate) const VALUES_MAX: usize = 800_000;
 /// Takes 48 MiB. With more rows than words, more of them are suspected in vain.
 const FILTER_WORDS_MAX: u64 = 6 << 20;
+/// Up to this many hashes fit in the same memory. Sorting them suspects no row in vain, which saves a pass.
+const SORTED_ROWS_MAX: u64 = FILTER_WORDS_MAX / 2;
 
 /// Refuses a file with `rows` rows if it has different values for one series, time and field.
 pub(crate) fn check(open: &mut Open<'_>, plan: &Plan, rows: u64, values_max: usize) -> Result {
@@ -55,14 +57,25 @@ pub(crate) fn check(open: &mut Open<'_>, plan: &Plan, rows: u64, values_max: usi
 
 fn find_suspects(open: &mut Open<'_>, plan: &Plan, rows: u64) -> Result<Option<Filter>> {
     let words = rows.min(FILTER_WORDS_MAX) as usize;
-    let (mut seen, mut suspects) = (Filter::new(words), None);
+    let mut suspects = None;
+    let mut suspect = |id| suspects.get_or_insert_with(|| Filter::new(words / 2)).insert(id);
     let mut converter = Converter::new(plan, open()?);
-    while let Some((series, time)) = converter.next_key()? {
-        let id = hash_key(series, time);
-        if seen.contains(id) {
-            suspects.get_or_insert_with(|| Filter::new(words / 2)).insert(id);
+    if rows <= SORTED_ROWS_MAX {
+        let mut ids = Vec::with_capacity(words);
+        while let Some((series, time)) = converter.next_key()? {
+            ids.push(hash_key(series, time));
         }
-        seen.insert(id);
+        ids.sort_unstable();
+        ids.windows(2).filter(|pair| pair[0] == pair[1]).for_each(|pair| suspect(pair[0]));
+    } else {
+        let mut seen = Filter::new(words);
+        while let Some((series, time)) = converter.next_key()? {
+            let id = hash_key(series, time);
+            if seen.contains(id) {
+                suspect(id);
+            }
+            seen.insert(id);
+        }
     }
     Ok(suspects)
 }

@@ -559,6 +559,9 @@ proptest! {
         let has_conflict = rows.iter().any(|a| rows.iter().any(|b| (a.0, a.1) == (b.0, b.1) && a.2 != b.2));
         prop_assert_eq!(plan(&text, "-m m -tags t").is_err(), has_conflict);
         let plan = plan(&text, "-m m -tags t -keep-last").unwrap();
-        prop_assert_eq!(duplicates::check(&mut || Ok(open(&text)), &plan, 1, limit).is_err(), has_conflict);
+        for rows in [1, u64::MAX] {
+            let result = duplicates::check(&mut || Ok(open(&text)), &plan, rows, limit);
+            prop_assert_eq!(result.is_err(), has_conflict);
+        }
     }
 }
