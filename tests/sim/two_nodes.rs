@@ -15,6 +15,7 @@ use crate::cluster::{World, with_large_stack};
 use crate::field_types::{accepts, cells};
 use crate::outages::node;
 use crate::repair::simulate_cluster;
+use crate::stale_reads::warnings;
 
 const CORES: usize = 2;
 const WEEK: i64 = 7 * 86_400_000_000_000;
@@ -206,35 +207,57 @@ fn existing_database_can_be_created_while_a_voter_without_data_is_down() {
 }
 
 #[test]
+fn node_that_is_removed_while_cut_off_misses_no_write_at_all_without_a_warning() {
+    simulate_cluster(async |world| {
+        start_pair(&world, 2).await;
+        let (voter, runtime) = (node(&world, 0), world.simulation.runtime());
+        let pause = || runtime.sleep(Duration::from_millis(10));
+        let remove_peer = async {
+            while voter.query(0, "DROP SERVER 2").await.is_err() {
+                pause().await;
+            }
+        };
+        let write_and_read = async {
+            while voter.cores().view().current().nodes.len() > 1 {
+                pause().await;
+            }
+            assert_eq!(write(&world, 0, All, "m v=2i 1").await.0, 204);
+            if let Ok(result) = node(&world, 1).query(0, "SELECT v FROM m WHERE time = 1").await {
+                assert!(!warnings(&result).is_empty(), "the write is missing without a warning");
+            }
+        };
+        let in_partition = async { _ = zip(remove_peer, write_and_read).await };
+        world.partition(&world.links_of(1), in_partition).await;
+    });
+}
+
+#[test]
 fn replacement_joins_a_last_node_that_is_still_starting() {
     simulate_cluster(async |world| {
         start_pair(&world, 2).await;
         let (voter, runtime) = (node(&world, 0), world.simulation.runtime());
         let pause = || runtime.sleep(Duration::from_millis(100));
-        let ceiling = || {
-            let files = world.disk(0).files().into_iter();
-            Vec::from_iter(files.filter(|(path, _)| path.starts_with("ceiling/")))
-        };
-        let remove_peer = async {
-            // A clock ceiling that has just been saved makes the next start take seconds.
-            let saved = ceiling();
-            while ceiling() == saved {
-                assert!(accepts(&voter, 0, "m v=1i 0").await);
+        world.kill(1, false);
+        // A clock ceiling that has just been saved makes the next start take seconds.
+        let keep_writing = async {
+            loop {
+                write(&world, 0, Any, "m v=1i 0").await;
                 pause().await;
             }
-            world.kill(1, false);
+        };
+        let remove_peer = async {
             loop {
                 let _ = voter.query(0, "DROP SERVER 2").await;
                 pause().await;
             }
         };
-        // The statement goes on to wait for the lease of the removed node.
         let is_alone = async {
             while voter.cores().view().current().nodes.len() > 1 {
                 pause().await;
             }
         };
-        let removed = runtime.timeout(Duration::from_secs(30), or(is_alone, remove_peer)).await;
+        let removed =
+            runtime.timeout(Duration::from_secs(30), or(is_alone, or(keep_writing, remove_peer))).await;
         removed.expect("the node was not removed");
         world.kill(0, false);
         world.set_disk(1, SimDisk::new(1));

@@ -117,6 +117,8 @@ impl Environment for Server {
         Vec::from_iter(self.lagging)
     }
 
+    async fn outwait_lease(&self, _: NodeId) {}
+
     async fn subscription_backlogs(&self) -> Vec<NodeBacklogs> {
         Vec::new()
     }
