@@ -61,6 +61,9 @@ pub struct ClusterMeta {
     pub last_type_resets: BTreeMap<NodeId, u64>,
     /// The last names that policies have lost, oldest first.
     pub former_names: Arc<Vec<FormerName>>,
+    /// The index at which a node was last removed without its cooperation, or 0. It may still have run, and
+    /// held a lease.
+    pub last_forced_removal: u64,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.

@@ -78,6 +78,8 @@ pub enum Feature {
     UserUsage,
     /// Retention policies that remember the ID and names of a bucket.
     Buckets,
+    /// The record of the last removal of a node that may still hold a lease.
+    ForcedRemovals,
 }
 
 impl Feature {
@@ -119,7 +121,8 @@ impl Feature {
             | Self::AppendGrants
             | Self::SeriesLimits
             | Self::UserUsage
-            | Self::Buckets => 6,
+            | Self::Buckets
+            | Self::ForcedRemovals => 6,
         }
     }
 }

@@ -206,29 +206,35 @@ fn existing_database_can_be_created_while_a_voter_without_data_is_down() {
     });
 }
 
-#[test]
-fn node_that_is_removed_while_cut_off_misses_no_write_at_all_without_a_warning() {
-    simulate_cluster(async |world| {
+/// Removes node 1 at the moment at which it is cut off, and then writes at `all`.
+fn check_removal_of_lease_holder(restarts_voter: bool) {
+    simulate_cluster(async move |world| {
         start_pair(&world, 2).await;
-        let (voter, runtime) = (node(&world, 0), world.simulation.runtime());
-        let pause = || runtime.sleep(Duration::from_millis(10));
-        let remove_peer = async {
-            while voter.query(0, "DROP SERVER 2").await.is_err() {
-                pause().await;
-            }
-        };
-        let write_and_read = async {
-            while voter.cores().view().current().nodes.len() > 1 {
-                pause().await;
+        let in_partition = async {
+            let removal = Command::RemoveUnreachableNode { id: NodeId(2), now: 0 };
+            node(&world, 0).cores().propose(removal).await.expect("failed to remove the node");
+            if restarts_voter {
+                world.kill(0, false);
+                start(&world, 0).await;
             }
             assert_eq!(write(&world, 0, All, "m v=2i 1").await.0, 204);
             if let Ok(result) = node(&world, 1).query(0, "SELECT v FROM m WHERE time = 1").await {
                 assert!(!warnings(&result).is_empty(), "the write is missing without a warning");
             }
+            assert_eq!(write(&world, 0, All, "m v=3i 2").await, (204, 0), "only the first write waits");
         };
-        let in_partition = async { _ = zip(remove_peer, write_and_read).await };
         world.partition(&world.links_of(1), in_partition).await;
     });
+}
+
+#[test]
+fn node_that_is_removed_while_cut_off_misses_no_write_at_all_without_a_warning() {
+    check_removal_of_lease_holder(false);
+}
+
+#[test]
+fn restarted_node_still_waits_for_the_lease_of_a_removed_node() {
+    check_removal_of_lease_holder(true);
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub(super) fn abandon_node(
         }
     });
     meta.last_shard_id = last_id;
-    owners::remove_node(meta, node).map(|()| outcome)
+    owners::remove_by_force(meta, node).map(|()| outcome)
 }
 
 #[cfg(test)]

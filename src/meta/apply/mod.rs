@@ -165,7 +165,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::RemoveUnreachableNode { id, now } => {
             close_deletes_before_last_removal(meta, *id)?;
             losses::report_node(meta, *id, crate::LossCause::RemovedNode, *now);
-            owners::remove_node(meta, *id)?;
+            owners::remove_by_force(meta, *id)?;
         }
         Command::AbandonNode { id, accepted_index, successors, now, .. } => {
             close_deletes_before_last_removal(meta, *id)?;

@@ -49,6 +49,15 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), Meta
     Ok(())
 }
 
+/// Like [`remove_node`], for a node that may still run without knowing of its removal.
+pub(crate) fn remove_by_force(meta: &mut ClusterMeta, id: NodeId) -> Result<(), MetaError> {
+    remove_node(meta, id)?;
+    if meta.supports(Feature::ForcedRemovals) {
+        meta.last_forced_removal = meta.index;
+    }
+    Ok(())
+}
+
 /// Fails if there are any `shards`, of which `node` has the only replica.
 pub(super) fn refuse_only_replicas(
     node: NodeId,

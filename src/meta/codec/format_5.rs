@@ -38,6 +38,8 @@ pub(super) struct TaggedFields {
     subscriptions: Vec<PolicySubscription>,
     #[prost(message, repeated, tag = "5")]
     buckets: Vec<PolicyBucket>,
+    #[prost(uint64, tag = "6")]
+    last_forced_removal: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -147,17 +149,20 @@ impl Fields for TaggedFields {
             series_limits: databases.filter_map(|database| DatabaseLimit::of(database)).collect(),
             subscriptions: subscriptions.collect(),
             buckets: policies.filter_map(|policy| PolicyBucket::of(policy)).collect(),
+            last_forced_removal: if knows(Feature::ForcedRemovals) { meta.last_forced_removal } else { 0 },
         }
     }
 
     fn into_restorable(self) -> Self {
-        let Self { tokens, append_grants, mut series_limits, subscriptions, buckets } = self;
+        let Self { tokens, append_grants, mut series_limits, subscriptions, buckets, last_forced_removal: _ } =
+            self;
         series_limits.iter_mut().for_each(|limit| limit.stops.clear());
-        Self { tokens, append_grants, series_limits, subscriptions, buckets }
+        Self { tokens, append_grants, series_limits, subscriptions, buckets, last_forced_removal: 0 }
     }
 
     fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
-        let Self { tokens, append_grants, series_limits, subscriptions, buckets } = self;
+        let Self { tokens, append_grants, series_limits, subscriptions, buckets, last_forced_removal } = self;
+        meta.last_forced_removal = last_forced_removal;
         let users = meta.users.edit().iter_mut().map(|user| (user.name.clone(), Arc::make_mut(user)));
         let (mut users, mut hashes) = (HashMap::<_, _>::from_iter(users), HashSet::new());
         for entry in tokens {

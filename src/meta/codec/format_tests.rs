@@ -158,6 +158,7 @@ fn full_meta() -> ClusterMeta {
         unconfirmed_types: Arc::new(BTreeSet::from([(NodeId(2), ShardGroupId(20))])),
         last_type_resets: BTreeMap::from([(NodeId(1), 91)]),
         former_names: Arc::new(vec![FormerName { hash: 92, policy: RetentionPolicyId(5), lost_at: 93 }]),
+        last_forced_removal: 0,
     }
 }
 
@@ -178,6 +179,15 @@ fn level_6_alone_changes_no_format() {
     assert_eq!(encode_meta(&meta)[0], 4);
     assert_eq!(encode_meta_for(&meta, 5, 6), encode_meta(&meta));
     assert_eq!(encode_backup_meta(&meta), encode_backup_meta(&full_meta()));
+}
+
+#[test]
+fn forced_removal_is_in_snapshots_but_not_in_backups() {
+    let meta = ClusterMeta { last_forced_removal: 94, ..full_meta() };
+    assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta.clone()));
+    assert_eq!(encode_backup_meta(&meta), encode_backup_meta(&full_meta()));
+    assert_eq!(encode_meta_for(&meta, 5, 5), GOLDEN);
+    assert!(!omits_tagged_fields(&meta, 4, 5));
 }
 
 #[test]

@@ -55,10 +55,11 @@ pub fn encode_meta_for(meta: &ClusterMeta, format: u32, level: u32) -> Vec<u8> {
     encode_for::<TaggedFields>(meta, format, level)
 }
 
-/// Returns whether [`encode_meta_for`] leaves out any tagged field, such as tokens or series limits.
+/// Returns whether [`encode_meta_for`] leaves out a tagged field that a restore uses, such as tokens.
 pub fn omits_tagged_fields(meta: &ClusterMeta, format: u32, level: u32) -> bool {
     let level = if format < FORMAT_WITH_TAGS.into() { 0 } else { level };
-    level < FEATURE_LEVEL && TaggedFields::of(meta, level) != TaggedFields::of(meta, FEATURE_LEVEL)
+    let restorable = |level| TaggedFields::of(meta, level).into_restorable();
+    level < FEATURE_LEVEL && restorable(level) != restorable(FEATURE_LEVEL)
 }
 
 /// Encodes the metadata of a backup, in the oldest format that holds what a restore uses.
@@ -230,7 +231,8 @@ format_3_struct!(ClusterMeta {
     recoveries,
     unconfirmed_types,
     last_type_resets,
-    former_names
+    former_names,
+    last_forced_removal
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });

@@ -7,6 +7,8 @@
 //! 3. After a data node has applied a command, both kinds of grant therefore cover that command. The leases
 //!    that were granted earlier expire in bounded time, and the grantors know when ([`Grants`]).
 //! 4. A drop is acknowledged once every node has applied it or its earlier lease has expired ([`DropWait`]).
+//! 5. A node that was removed by force gets no more grants. The next such wait on every node also covers the
+//!    lease that it had.
 //!
 //! All times are monotonic and local. Only durations are sent, and nothing is stored on disk.
 
@@ -125,6 +127,8 @@ pub(crate) struct DropWait {
     data_nodes: Vec<NodeId>,
     /// The nodes that have not applied the command.
     pending: BTreeMap<NodeId, Expiry>,
+    /// The members, and when the leases of all other nodes expire. `None` if those are known to have expired.
+    removed: Option<(Vec<NodeId>, Expiry)>,
     /// When a data node was first known to have applied the command.
     applied_ns: Option<u64>,
 }
@@ -135,14 +139,22 @@ struct Expiry {
     from_data_nodes_ns: u64,
 }
 
+impl Expiry {
+    const UNKNOWN: Self = Self { from_leader_ns: u64::MAX, from_data_nodes_ns: u64::MAX };
+}
+
 impl DropWait {
     /// `meta` includes the command, and `holders` are the nodes that may hold a lease.
     pub(crate) fn new(meta: &ClusterMeta, holders: &[NodeId], now_ns: u64) -> Self {
         let data_nodes: Vec<_> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-        let unknown =
-            |node: &NodeId| (*node, Expiry { from_leader_ns: u64::MAX, from_data_nodes_ns: u64::MAX });
+        let pending = holders.iter().map(|node| (*node, Expiry::UNKNOWN)).collect();
         let applied_ns = data_nodes.is_empty().then_some(now_ns);
-        Self { data_nodes, pending: holders.iter().map(unknown).collect(), applied_ns }
+        Self { data_nodes, pending, removed: None, applied_ns }
+    }
+
+    /// Also waits for the lease of every node that is not in `meta`.
+    pub(crate) fn include_removed_nodes(&mut self, meta: &ClusterMeta) {
+        self.removed = Some((meta.nodes.iter().map(|node| node.id).collect(), Expiry::UNKNOWN));
     }
 
     pub(crate) fn record_applied(&mut self, node: NodeId, now_ns: u64) {
@@ -154,23 +166,30 @@ impl DropWait {
 
     /// Records a report that `from` made after it had applied the command.
     pub(crate) fn record_report(&mut self, from: NodeId, report: &LeaseReport, now_ns: u64) {
-        for (node, expiry) in &mut self.pending {
-            let recorded = report.remaining_ns.iter().find(|(id, _)| id == node).map_or(0, |(_, ns)| *ns);
-            let expiry_ns = now_ns.saturating_add(recorded.max(report.unrecorded_ns));
+        let is_from_data_node = self.data_nodes.contains(&from);
+        let update = |expiry: &mut Expiry, is_holder: &dyn Fn(&NodeId) -> bool| {
+            let recorded = report.remaining_ns.iter().filter(|(id, _)| is_holder(id)).map(|(_, ns)| *ns);
+            let expiry_ns = now_ns.saturating_add(recorded.fold(report.unrecorded_ns, u64::max));
             if report.is_leader {
                 expiry.from_leader_ns = expiry.from_leader_ns.min(expiry_ns);
             }
-            if self.data_nodes.contains(&from) {
+            if is_from_data_node {
                 expiry.from_data_nodes_ns = expiry.from_data_nodes_ns.min(expiry_ns);
             }
+        };
+        for (node, expiry) in &mut self.pending {
+            update(expiry, &|id| id == node);
+        }
+        if let Some((members, expiry)) = &mut self.removed {
+            update(expiry, &|id| !members.contains(id));
         }
     }
 
     pub(crate) fn is_complete(&self, now_ns: u64) -> bool {
         let has_expired = |expiry: &Expiry| now_ns >= expiry.from_leader_ns.max(expiry.from_data_nodes_ns);
-        self.applied_ns.is_some_and(|applied_ns| {
-            now_ns >= applied_ns + ASSUMED_LEASE_NS || self.pending.values().all(has_expired)
-        })
+        let mut expiries = self.pending.values().chain(self.removed.iter().map(|(_, expiry)| expiry));
+        self.applied_ns
+            .is_some_and(|applied_ns| now_ns >= applied_ns + ASSUMED_LEASE_NS || expiries.all(has_expired))
     }
 }
 

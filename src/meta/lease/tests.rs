@@ -64,3 +64,18 @@ fn drop_waits_for_every_lease_that_may_exist() {
     assert_eq!(completes_at(1, 50, 97), Some(103));
     assert_eq!(completes_at(99, 50, 50), Some(105));
 }
+
+#[test]
+fn wait_covers_the_lease_of_a_removed_node_but_not_those_of_members_that_applied() {
+    let (mut meta, mut grants, now_ns) = (meta_at(10), Grants::new(0), 100 * SECOND);
+    grants.grant(NodeId(3), 10, &meta, 97 * SECOND);
+    grants.grant(NodeId(2), 10, &meta, now_ns);
+    meta.nodes.pop();
+    let mut wait = DropWait::new(&meta, &[1, 2].map(NodeId), now_ns);
+    wait.include_removed_nodes(&meta);
+    for node in [1, 2] {
+        wait.record_applied(NodeId(node), now_ns);
+        wait.record_report(NodeId(node), &grants.report(node == 1, now_ns), now_ns);
+    }
+    assert_eq!((100..200).find(|second| wait.is_complete(second * SECOND)), Some(103));
+}

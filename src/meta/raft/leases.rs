@@ -71,8 +71,9 @@ impl MetaStore {
         self.shared.grants.borrow().report(self.leader() == Leader::Local, self.shared.runtime.monotonic_ns())
     }
 
-    /// Waits until each of `holders` has applied the metadata in `view` or has lost its lease. All cores of
-    /// this node, `local`, must have that metadata. Fails if no data node applies it in time.
+    /// Waits until each of `holders`, and each node that was removed by force, has applied the metadata in
+    /// `view` or has lost its lease. All cores of this node, `local`, must have that metadata. Fails if no
+    /// data node applies it in time.
     pub async fn wait_for_leases(
         &self,
         local: NodeId,
@@ -81,6 +82,11 @@ impl MetaStore {
     ) -> Result<(), MetaError> {
         let (runtime, transport, meta) = (&self.shared.runtime, &self.shared.transport, view.current());
         let wait = RefCell::new(DropWait::new(&meta, holders, runtime.monotonic_ns()));
+        if meta.last_forced_removal != self.shared.outwaited_removal.get() {
+            wait.borrow_mut().include_removed_nodes(&meta);
+        } else if self.is_single_node() {
+            return Ok(());
+        }
         wait.borrow_mut().record_applied(local, runtime.monotonic_ns());
         wait.borrow_mut().record_report(local, &self.lease_report(), runtime.monotonic_ns());
         let changed = Signal::new();
@@ -109,6 +115,8 @@ impl MetaStore {
         };
         let reason = "the change is committed, but no data node has confirmed it yet";
         let completed = runtime.timeout(DROP_TIMEOUT, or(completed, follow_all)).await;
-        completed.ok_or_else(|| MetaError::Unavailable(reason.to_owned()))
+        completed.ok_or_else(|| MetaError::Unavailable(reason.to_owned()))?;
+        self.shared.outwaited_removal.set(meta.last_forced_removal);
+        Ok(())
     }
 }

@@ -110,6 +110,8 @@ struct Shared {
     /// Raised when `fatal_error` is set.
     failed: Signal,
     grants: RefCell<Grants>,
+    /// The last forced removal whose node is known to have lost its lease.
+    outwaited_removal: Cell<u64>,
     /// Has one reference for each placement that is being proposed, besides this one.
     placements: Rc<()>,
     member: Cell<u64>,
@@ -149,6 +151,7 @@ impl MetaStore {
             fatal_error: RefCell::default(),
             failed: Signal::new(),
             grants: RefCell::new(Grants::new(runtime.monotonic_ns())),
+            outwaited_removal: Cell::new(0),
             placements: Rc::default(),
             member: Cell::new(state.raft_id),
             // The member id is stored only if the journal is new, and may then equal the incarnation.

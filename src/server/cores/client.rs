@@ -322,13 +322,6 @@ impl Cores {
         }
     }
 
-    /// Waits until an unreachable node has lost its lease. This must precede its removal, because writes at
-    /// `all` then no longer include it, while it may still run and answer without a warning.
-    pub(crate) async fn outwait_lease(&self, node: NodeId) {
-        // This gives up only after longer than a lease, if no data node is left to accept such a write.
-        let _ = self.wait_for_leases(vec![node]).await;
-    }
-
     /// Returns the metadata leader, if this node knows one. The leader also runs cluster-wide tasks.
     pub(crate) async fn leader(&self) -> Option<NodeId> {
         match self.call(0, CoreRequest::Leader).await {

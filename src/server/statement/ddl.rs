@@ -87,9 +87,6 @@ pub(crate) async fn reassign_successor(
 /// Removes a node from the cluster. Fails if the node is running, because it would keep serving its local
 /// data to clients.
 pub(crate) async fn drop_server(environment: &impl Environment, id: NodeId, now: i64) -> Result<()> {
-    if environment.meta().node(id).is_some() && environment.is_down(id) {
-        environment.outwait_lease(id).await;
-    }
     if environment.meta().node(id).is_some() && !environment.is_down(id) {
         let refusal = running_server_refusal(&environment.meta(), &environment.cluster_status().await, id);
         return Err(QueryError::statement(refusal));

@@ -43,9 +43,6 @@ pub(crate) trait Environment {
     /// Waits briefly for all nodes to apply this core's metadata. Returns those that did not confirm it.
     async fn wait_for_members(&self) -> Vec<NodeId>;
 
-    /// Waits until an unreachable node has lost its lease. See [`crate::cores::Cores::outwait_lease`].
-    async fn outwait_lease(&self, node: NodeId);
-
     /// Returns whether a node is unreachable.
     fn is_down(&self, node: NodeId) -> bool;
 

@@ -107,10 +107,6 @@ impl Environment for NodeEnvironment {
         Box::pin(self.queries.wait_for_members(&self.meta())).await
     }
 
-    async fn outwait_lease(&self, node: NodeId) {
-        Box::pin(self.cores.outwait_lease(node)).await;
-    }
-
     fn is_down(&self, node: NodeId) -> bool {
         self.queries.is_down(node)
     }

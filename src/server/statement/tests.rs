@@ -117,8 +117,6 @@ impl Environment for Server {
         Vec::from_iter(self.lagging)
     }
 
-    async fn outwait_lease(&self, _: NodeId) {}
-
     async fn subscription_backlogs(&self) -> Vec<NodeBacklogs> {
         Vec::new()
     }

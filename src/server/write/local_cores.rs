@@ -95,7 +95,8 @@ impl LocalReplica for LocalCores {
     }
 
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError> {
-        if index > self.known_index.get().max(self.cores.cluster_progress().applied_index) {
+        let (known, removal) = (self.known_index.get(), self.cores.view().current().last_forced_removal);
+        if removal > known || index > known.max(self.cores.cluster_progress().applied_index) {
             let current = self.cores.view().current().index;
             self.cores.wait_for_leases(Vec::new()).await?;
             self.known_index.set(self.known_index.get().max(current));

@@ -55,7 +55,6 @@ pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemova
 
 /// Removes the node. It loses no shard that [`plan`] has not listed for the same `overview`.
 pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> Result<(), ApiError> {
-    cores.outwait_lease(node).await;
     let command = Command::AbandonNode {
         id: node,
         accepted_index: overview.meta.index,

@@ -365,9 +365,7 @@ impl<D: Disk> Server<D> {
 
     /// Waits for the leases of `holders`, and of any node that has joined since that list was made.
     async fn wait_for_leases(&self, mut holders: Vec<NodeId>) -> Result<(), MetaError> {
-        let Some(meta_store) = self.meta_store.as_ref().filter(|meta| !meta.is_single_node()) else {
-            return Ok(());
-        };
+        let Some(meta_store) = &self.meta_store else { return Ok(()) };
         holders.extend(self.cores.view().current().nodes.iter().map(|node| node.id));
         holders.sort_unstable();
         holders.dedup();

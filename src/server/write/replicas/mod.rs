@@ -81,8 +81,8 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// Creates a shard group. It avoids unreachable nodes if enough others are available.
     async fn create_group(&self, group: NewGroup<'_>, nodes: Option<&dyn Nodes>) -> Result<(), MetaError>;
 
-    /// Waits until every node has applied the metadata at `index`, or has lost its lease. This node must have
-    /// applied it.
+    /// Waits until every node has applied the metadata at `index`, or has lost its lease. That includes the
+    /// nodes that were removed by force. This node must have applied it.
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError>;
 
     /// Returns whether this node holds the metadata lease. Waits briefly if a renewal is expected.
@@ -377,6 +377,11 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
                     .filter(|result| result.as_ref().is_ok_and(|outcome| outcome.is_refused))
                 {
                     *result = Err(WriteError::Timeout);
+                }
+                // The last peer may have been removed while it was only cut off.
+                if consistency == Consistency::All && Box::pin(self.local.wait_until_known(0)).await.is_err()
+                {
+                    results.fill(Err(WriteError::Timeout));
                 }
                 results
             }
