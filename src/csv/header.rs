@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
 use crate::annotations::{Annotations, Declaration};
 use crate::cell::check_measurement;
@@ -10,7 +10,7 @@ use crate::error::{Error, Result, excerpt};
 use crate::local_time::TimeZone;
 use crate::options::{Options, list_flag};
 use crate::records::{Record, Text};
-use crate::row::{Column, Role, Table, without_apostrophe};
+use crate::row::{Column, Role, Table};
 use crate::time_detector::{is_date, read_date};
 use crate::time_format::{Stamp, read_clock};
 
@@ -47,7 +47,7 @@ impl Header<'_> {
         let mut columns = Vec::new();
         for (index, declaration) in declared.iter().enumerate() {
             let name = declaration.name.as_str();
-            let name = if has_apostrophes { without_apostrophe(name) } else { name.into() };
+            let name = if has_apostrophes { spreadsheet::unescape(name) } else { name.into() };
             let role = if has_tag_list && index == 1 { Role::TagList } else { self.role(index, &declared)? };
             columns.push(Column { name: name.into_owned(), role, default: declaration.default.clone() });
         }

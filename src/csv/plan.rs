@@ -43,9 +43,11 @@ impl Plan {
         hash.digest()
     }
 
-    /// Returns the first lines of a rejects file.
+    /// Returns the first lines of a rejects file. It keeps the byte order mark, by which the console's
+    /// download is recognized.
     pub fn rejects_heading(&self) -> String {
-        format!("{REJECTS_HEADING}\nsep={}\n", char::from(self.dialect.separator))
+        let mark = if self.text.has_byte_order_mark { "\u{feff}" } else { "" };
+        format!("{mark}{REJECTS_HEADING}\nsep={}\n", char::from(self.dialect.separator))
     }
 
     /// Returns the flags with which the rejects at `path` are read as the whole file was. They state every

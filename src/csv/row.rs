@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
 use crate::cell::{Mismatch, check_key, check_measurement};
 use crate::error::{BadRow, excerpt};
@@ -85,7 +85,7 @@ impl<'a> Row<'a> {
     pub(crate) fn text(self, column: usize) -> Cow<'a, str> {
         let cell = self.cell(column);
         let cell = if self.table.is_padded { cell.trim_start_matches(' ') } else { cell };
-        if self.table.has_apostrophes { without_apostrophe(cell) } else { cell.into() }
+        if self.table.has_apostrophes { spreadsheet::unescape(cell) } else { cell.into() }
     }
 
     pub(crate) fn measurement(self) -> Cow<'a, str> {
@@ -165,30 +165,4 @@ impl<T: Copy> TimeCache<T> {
             }
         }
     }
-}
-
-/// Removes the apostrophes that keep a spreadsheet from reading text as a formula or a number.
-///
-/// This is the inverse of the server's `escape_for_spreadsheet`, and must change with it. The server does not
-/// escape apostrophes, so text that had its own in such a place, as `'=1` does, loses it.
-pub(crate) fn without_apostrophe(cell: &str) -> Cow<'_, str> {
-    if !cell.contains('\'') {
-        return cell.into();
-    }
-    let is_protected = |text: &&str| text.starts_with(['\t', '\r']) || looks_numeric(text);
-    let text = cell.strip_prefix('\'').filter(is_protected).unwrap_or(cell);
-    let parts = text.split_inclusive([';', '\t', '\r', '\n']);
-    parts.map(|part| part.strip_prefix('\'').filter(|rest| is_formula(rest)).unwrap_or(part)).collect()
-}
-
-fn is_formula(text: &str) -> bool {
-    text.trim_start_matches([' ', '"']).starts_with(['=', '+', '-', '@'])
-}
-
-/// Returns whether a spreadsheet could read `text` as a number, date or time. It leaves IPv4 addresses alone.
-fn looks_numeric(text: &str) -> bool {
-    let has_only_digits_and =
-        |marks: &[u8]| text.bytes().all(|byte| byte.is_ascii_digit() || marks.contains(&byte));
-    let is_address = text.split('.').count() == 4 && has_only_digits_and(b".");
-    !is_address && text.bytes().any(|byte| byte.is_ascii_digit()) && has_only_digits_and(b" .,:/-+%eE")
 }

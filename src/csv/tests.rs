@@ -5,10 +5,9 @@ use chrono::{DateTime, NaiveDateTime};
 use proptest::prelude::*;
 use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::format::put_string;
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
 use crate::records::{Dialect, REJECTS_HEADING, Records};
-use crate::row::without_apostrophe;
 use crate::{Converter, Error, Flags, Options, Outcome, Plan, Schema, duplicates};
 
 /// Parses flags whose values have no ` -`. `''` is an empty value.
@@ -387,14 +386,20 @@ fn only_apostrophes_that_the_server_adds_are_removed() {
         ("'\r'=1", "\r=1"),
         ("a;'=1\t'+2\r\n' -3;b", "a;=1\t+2\r\n -3;b"),
         ("'=1;'=2", "=1;=2"),
+        ("''=1;'''@x", "'=1;''@x"),
+        ("''007", "'007"),
     ] {
-        assert_eq!(without_apostrophe(escaped), text);
+        assert_eq!(spreadsheet::escape(text.as_bytes()), escaped.as_bytes());
+        assert_eq!(spreadsheet::unescape(escaped), text);
     }
-    for text in ["", "'", "'x", "''=1", "'10.0.0.1", "'1;2", "a;'007", "a;'\tx", "a,'=1", "' ;x", "'\nx"] {
-        assert_eq!(without_apostrophe(text), text);
+    for text in ["", "'", "'x", "''x", "'10.0.0.1", "'1;2", "a;'007", "a;'\tx", "a,'=1", "' ;x", "'\nx"] {
+        assert_eq!(spreadsheet::escape(text.as_bytes()), text.as_bytes());
+        assert_eq!(spreadsheet::unescape(text), text);
     }
     let download = "\u{feff}name,tags,time,s;'-t\nm;'+n,a=b;'-c,@,x;'=1";
     check(download, "", &["m;+n,a=b;-c s;-t=\"x;=1\" @"]);
+    let heading = plan("\u{feff}name,tags,time,s\n".as_bytes(), "").unwrap().rejects_heading();
+    check(&format!("{heading}name,tags,time,s\nm,a=1,@,'007"), "", &["m,a=1 s=\"007\" @"]);
 }
 
 #[test]
@@ -524,6 +529,18 @@ fn samples_give_the_same_points_however_they_are_saved() {
 }
 
 proptest! {
+    #[test]
+    fn any_string_survives_the_consoles_download(text in "('{1,2}|[=+@ ;,.\"\t\r\n1eü-]){1,8}") {
+        let escaped = String::from_utf8(spreadsheet::escape(text.as_bytes()).into_owned()).unwrap();
+        prop_assert_eq!(spreadsheet::unescape(&escaped), text.as_str());
+        let cell = escaped.replace('"', "\"\"");
+        let file = format!("\u{feff}name,tags,time,s\nold,,1706140800,\"{cell}\"\n");
+        let mut line = b"old s=".to_vec();
+        put_string(&mut line, text.as_bytes());
+        let expected = format!("{} 2024-01-25T00:00:00", String::from_utf8(line).unwrap());
+        prop_assert_eq!(import(file.as_bytes(), ""), Ok(vec![expected]));
+    }
+
     #[test]
     fn values_survive_any_dialect(
         values in prop::collection::vec(

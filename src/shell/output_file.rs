@@ -225,7 +225,10 @@ impl OutputKind {
         let text = String::from_utf8_lossy(&head);
         let resembles_output = match self {
             Self::Export => is_export(decompress(head.as_slice().chain(file)).as_deref().unwrap_or(&text)),
-            Self::Rejects => is_rejects(&text) || text.starts_with(tidemark_csv::REJECTS_HEADING),
+            Self::Rejects => {
+                is_rejects(&text)
+                    || text.trim_start_matches('\u{feff}').starts_with(tidemark_csv::REJECTS_HEADING)
+            }
             Self::Results => is_results(&text),
         };
         file.rewind()?;

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::data::{Column, ColumnData};
 use tidemark_model::series_key::escape_tag_into;
+use tidemark_model::spreadsheet;
 
 use super::Options;
 use super::json::{put_go_float, put_integer, put_unsigned};
@@ -124,43 +125,8 @@ fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>
     }
 }
 
-/// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it, and likewise each formula in
-/// it.
-///
-/// A spreadsheet that splits lines at semicolons or tabs ignores our quotes, because they are not at the
-/// start of its cells. It starts a new cell at each such character, and at each line break.
 fn escape_for_spreadsheet(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
-    if !options.is_for_spreadsheet {
-        return Cow::Borrowed(text);
-    }
-    let cells = text.split_inclusive(|byte| matches!(byte, b';' | b'\t' | b'\r' | b'\n'));
-    let needs_prefix = matches!(text.first(), Some(b'\t' | b'\r')) || looks_numeric(text);
-    if !needs_prefix && !cells.clone().any(is_formula) {
-        return Cow::Borrowed(text);
-    }
-    let mut escaped = Vec::with_capacity(text.len() + 1);
-    for cell in cells {
-        if is_formula(cell) || needs_prefix && escaped.is_empty() {
-            escaped.push(b'\'');
-        }
-        escaped.extend_from_slice(cell);
-    }
-    Cow::Owned(escaped)
-}
-
-/// Skips leading spaces and quotes, which a spreadsheet may remove.
-fn is_formula(cell: &[u8]) -> bool {
-    matches!(cell.iter().find(|byte| !matches!(byte, b' ' | b'"')), Some(b'=' | b'+' | b'-' | b'@'))
-}
-
-/// Returns whether `text` could be read as a number, date or time. A spreadsheet would drop digits from
-/// `007`, `16.10` or a long number. IPv4 addresses are safe.
-fn looks_numeric(text: &[u8]) -> bool {
-    let is_address = text.split(|byte| *byte == b'.').count() == 4
-        && text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.');
-    !is_address
-        && text.iter().any(u8::is_ascii_digit)
-        && text.iter().all(|byte| byte.is_ascii_digit() || b" .,:/-+%eE".contains(byte))
+    if options.is_for_spreadsheet { spreadsheet::escape(text) } else { Cow::Borrowed(text) }
 }
 
 fn put_value(out: &mut Vec<u8>, options: Options, column: &Column, row: usize) {
