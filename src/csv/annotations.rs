@@ -5,7 +5,7 @@ use tidemark_model::FieldType;
 
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::records::Record;
+use crate::records::{Record, escape_for_rejects};
 use crate::row::Role;
 use crate::time_format::{RFC_3339, TimeFormat};
 
@@ -88,9 +88,19 @@ impl Annotations {
         header.cells().enumerate().map(declare).chain(self.constants.iter().cloned()).collect()
     }
 
+    /// Returns whether the first column of `header` can hold text that starts with `#`.
+    pub(crate) fn starts_with_text(&self, header: &Record) -> bool {
+        let first = &self.declarations(header)[0];
+        !first.name.is_empty() && !is_nameless(&first.data_type)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.raw.is_empty()
+    }
+
     /// Returns the rows that must precede a row of the table in another file.
     pub(crate) fn preamble(&self, header: &Record) -> String {
-        [self.zone.as_ref().map_or("", |(_, raw)| raw), &self.raw, &header.raw].concat()
+        [self.zone.as_ref().map_or("", |(_, raw)| raw), &self.raw, &escape_for_rejects(&header.raw)].concat()
     }
 }
 

@@ -37,6 +37,6 @@ pub use convert::{Converted, Converter, Outcome};
 pub use error::{BadRow, Error};
 pub use options::{Flags, Options};
 pub use plan::Plan;
-pub use records::{Open, REJECTS_HEADING};
+pub use records::{Open, REJECTS_HEADING, escape_for_rejects};
 pub use targets::{Catalog, Schema};
 pub use time_detector::plausible_times;

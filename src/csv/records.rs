@@ -100,6 +100,8 @@ pub(crate) struct Records<'a> {
     pub text: Text,
     /// The record that [`next`](Self::next) has read.
     pub record: Record,
+    /// The number of columns of the current table, if its rows can start with `#` as a comment does.
+    pub width_of_text_rows: Option<usize>,
     line_number: u64,
     offset: u64,
     /// The current line, before decoding.
@@ -117,6 +119,7 @@ impl<'a> Records<'a> {
             parser: csv_core::ReaderBuilder::new().delimiter(dialect.separator).build(),
             text: Text::default(),
             record: Record::default(),
+            width_of_text_rows: None,
             line_number: 0,
             offset: 0,
             bytes: Vec::new(),
@@ -134,7 +137,10 @@ impl<'a> Records<'a> {
             }
             let line = self.record.raw.trim_end_matches(['\r', '\n']);
             self.text.is_rejects |= self.line_number == 1 && self.is_rejects_heading(line);
-            if self.line_number > self.dialect.skip && !line.is_empty() && !self.is_comment(line) {
+            if self.line_number > self.dialect.skip && !line.is_empty() && !self.is_comment(line)? {
+                if let Some(at) = comment_start(&self.record.raw).filter(|_| self.text.is_rejects) {
+                    self.record.raw.remove(at);
+                }
                 self.read_record()?;
                 if self.record.filled_len() > 0 {
                     return Ok(true);
@@ -148,16 +154,22 @@ impl<'a> Records<'a> {
         line.trim_end_matches(char::from(self.dialect.separator)).trim_matches('"') == REJECTS_HEADING
     }
 
-    fn is_comment(&self, line: &str) -> bool {
-        // A spreadsheet quotes the comments of a rejects file.
-        if self.text.is_rejects && (line.starts_with("\"# error: ") || line.starts_with("\"#? ")) {
-            return true;
+    fn is_comment(&self, line: &str) -> Result<bool> {
+        if let Some(at) = comment_start(line).filter(|_| self.text.is_rejects) {
+            return Ok(line[at..].starts_with('#'));
         }
-        if !line.starts_with('#') {
-            return declared_separator(line.as_bytes()).is_some();
+        if !self.dialect.is_annotated || !line.starts_with('#') || split_annotation(line).is_some() {
+            return Ok(declared_separator(line.as_bytes()).is_some());
         }
-        let is_of_rejects = line.starts_with("# error: ") || line.starts_with("#? ");
-        is_of_rejects || self.dialect.is_annotated && split_annotation(line).is_none()
+        let cells = line.split(char::from(self.dialect.separator));
+        let has_time = cells.clone().skip(1).any(|cell| cell.contains(|char: char| char.is_ascii_digit()));
+        if has_time && self.width_of_text_rows.is_some_and(|width| cells.count() >= width) {
+            return Err(Error::refusal(format!(
+                "line {} can be a comment or a row: remove it, or put its first cell in quotes",
+                self.line_number
+            )));
+        }
+        Ok(true)
     }
 
     /// Splits the line in `record.raw` into cells.
@@ -311,6 +323,23 @@ impl<'a> Records<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns a record as a rejects file has it: with one more apostrophe if it starts like a comment.
+pub fn escape_for_rejects(raw: &str) -> String {
+    let mut escaped = raw.to_owned();
+    if let Some(at) = comment_start(raw) {
+        escaped.insert(at, '\'');
+    }
+    escaped
+}
+
+/// Returns the start of a line's first cell if, after any apostrophes, that begins like a comment of a
+/// rejects file. A spreadsheet may have quoted it.
+fn comment_start(line: &str) -> Option<usize> {
+    let at = usize::from(line.starts_with('"'));
+    let text = line[at..].trim_start_matches('\'');
+    (text.starts_with("# error: ") || text.starts_with("#? ")).then_some(at)
 }
 
 /// Returns whether a line can be Western European text, in which letters outside ASCII are sparse.

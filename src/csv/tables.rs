@@ -37,6 +37,7 @@ impl<'a> Tables<'a> {
                     self.annotations.restart();
                 }
                 self.annotations.add(name, first, record)?;
+                self.records.width_of_text_rows = None;
             } else if is_query_error(record, self.header.as_ref()) {
                 return Err(Error::refusal(format!(
                     "the file is incomplete, because line {} reports that its query failed: export it again",
@@ -60,6 +61,8 @@ impl<'a> Tables<'a> {
                 return Ok(self.table.as_ref().map(|table| Row { record: &self.records.record, table }));
             } else if self.header.as_ref().is_none_or(|header| !header.has_same_cells(record)) {
                 (self.header, self.table) = (Some(record.clone()), None);
+                let is_text = !is_flux(record) && self.annotations.starts_with_text(record);
+                self.records.width_of_text_rows = is_text.then_some(record.filled_len());
             }
         }
         self.check_end().map(|()| None)
@@ -70,6 +73,9 @@ impl<'a> Tables<'a> {
         let is_time = |name: &str| is_time_name(name) || self.options.time.iter().any(|it| it == name.trim());
         match &self.header {
             None if self.options.skip > Some(0) => Err(Error::refusal("-skip leaves no lines: lower it")),
+            None if !self.annotations.is_empty() => Err(Error::refusal(
+                "no table follows the last annotation: export the file again, or remove that line",
+            )),
             Some(header)
                 if self.table.is_none()
                     && !self.is_annotated

@@ -7,7 +7,7 @@ use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::format::put_string;
 use tidemark_model::{FieldType, spreadsheet};
 
-use crate::records::{Dialect, REJECTS_HEADING, Records};
+use crate::records::{Dialect, REJECTS_HEADING, Records, escape_for_rejects};
 use crate::{Converter, Error, Flags, Options, Outcome, Plan, Schema, duplicates};
 
 /// Parses flags whose values have no ` -`. `''` is an empty value.
@@ -346,9 +346,23 @@ fn rejects_can_be_saved_by_a_spreadsheet() {
 }
 
 #[test]
-fn quoted_cell_is_no_comment_in_other_files() {
-    let text = "s,time,v\n\"# error: disk, full\",@,1";
-    check(text, "-m m -types s=string", &["m s=\"# error: disk, full\",v=1 @"]);
+fn row_that_starts_like_a_comment_of_rejects_is_kept() {
+    for cell in ["# error: disk", "#? x", "\"# error: disk, full\"", "'#? x"] {
+        let (row, point) = (format!("{cell},@,1"), format!("m s=\"{}\",v=1 @", cell.trim_matches('"')));
+        check(&format!("s,time,v\n{row}"), "-m m -tags ''", &[&point]);
+        let rejects = format!("{REJECTS_HEADING}\ns,time,v\n# error: why\n#? a,@,2\n");
+        check(&(rejects + &escape_for_rejects(&row)), "-m m -tags ''", &[&point]);
+    }
+    check("time,v\n@,1\n# error: timeout\n", "-m m", &["m v=1 @", "line 3"]);
+}
+
+#[test]
+fn annotated_row_is_not_taken_for_a_comment() {
+    let table = "#datatype tag,double,dateTime\nchannel,v,t\n";
+    refused(&format!("{table}#general,1,@"), "-m m", &["line 3 can be a comment or a row"]);
+    refused(&format!("{table}a,1,@\n#group-b,1,@"), "-m m", &["no table follows"]);
+    check(&format!("{table}# day 1,,\n\"#general\",1,@"), "-m m", &["m,channel=#general v=1 @"]);
+    check("#datatype measurement,double,dateTime\nm,v,t\n#m,1,@\nm,2,@", "", &["m v=2 @"]);
 }
 
 #[test]

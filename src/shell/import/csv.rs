@@ -7,7 +7,7 @@ use std::rc::Rc;
 use indicatif::ProgressBar;
 use tidemark_calendar::time_zone::load_system_zones;
 use tidemark_cli::shell::Flags;
-use tidemark_csv::{Converter, Options, Outcome, Plan, Schema};
+use tidemark_csv::{Converter, Options, Outcome, Plan, Schema, escape_for_rejects};
 use tidemark_line_protocol::Precision;
 
 use super::batch::{Place, Row};
@@ -182,7 +182,7 @@ fn write(path: &Path, input: &Rewindable, plan: &Plan, writer: &mut Writer<'_>) 
         }
         let place =
             Place { first_line: row.first_line, last_line: row.last_line, end_offset: row.end_offset };
-        let original = || Row { preamble: Rc::clone(row.preamble), text: row.raw.to_owned() };
+        let original = || Row { preamble: Rc::clone(row.preamble), text: escape_for_rejects(row.raw) };
         match &row.outcome {
             Outcome::Point { line, .. } => {
                 writer.batch.add(line, place);
