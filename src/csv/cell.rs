@@ -22,6 +22,8 @@ pub(crate) enum Shape {
     CommaOrGroup,
     Boolean,
     Text,
+    /// An empty cell in a file that does not tell an empty string from a missing value.
+    Empty,
 }
 
 /// Why a cell does not fit its type: the rest of a sentence that starts with the cell.

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use tidemark_model::FieldType;
 
+use crate::cell::Shape;
 use crate::convert::storable;
 use crate::error::{Error, Example, Result, excerpt};
 use crate::local_time::{Instant, resolve};
@@ -17,7 +18,7 @@ use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
 use crate::row::{Column, Role, Row, Table, TimeCache};
 use crate::tables::Tables;
-use crate::targets::{Binding, Catalog, Schema, Targets};
+use crate::targets::{Binding, Catalog, Schema, Target, Targets};
 use crate::time_detector::TimeDetector;
 use crate::time_format::{ISO_DATE, Stamp, TimeFormat, may_be_interval};
 use crate::{cell, dialect, duplicates, types};
@@ -44,10 +45,20 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     if !survey.needs.is_empty() {
         return Err(refusal(survey.needs));
     }
+    let warnings = Vec::from_iter(types::warn_of_empty_cells(&survey.targets.all));
     let Survey { text, time_columns, zone, targets, order, rows, is_annotated, .. } = survey;
     let time_columns = time_columns.unwrap_or_default();
-    let plan =
-        Plan { options: options.clone(), dialect, text, time_format, time_columns, zone, targets, turns };
+    let plan = Plan {
+        options: options.clone(),
+        dialect,
+        text,
+        time_format,
+        time_columns,
+        zone,
+        targets,
+        turns,
+        warnings,
+    };
     if order.may_have_duplicates && !options.keep_last && !is_annotated {
         duplicates::check(open, &plan, rows, duplicates::VALUES_MAX)?;
     }
@@ -64,6 +75,28 @@ fn add_need(needs: &mut Vec<String>, need: String) {
     if needs.len() < NEEDS_MAX && !needs.contains(&need) {
         needs.push(need);
     }
+}
+
+/// Records what a cell shows about its target's type.
+#[inline]
+fn observe(target: &mut Target, row: Row<'_>, column: usize, options: &Options) {
+    let may_be_string = matches!(target.role, Role::Field(None | Some(FieldType::String)));
+    let is_open = match target.role {
+        Role::Field(field_type) => !matches!(field_type, Some(FieldType::String | FieldType::Boolean)),
+        role => role == Role::LikelyTag,
+    };
+    if !is_open && !may_be_string {
+        return;
+    }
+    let text = row.cell(column);
+    let shape = match is_open && !cell::is_missing(text) {
+        true => cell::shape(text, options.decimal_comma),
+        false if !may_be_string || !text.trim_ascii().is_empty() => return,
+        false if row.is_blank_string(column) => Shape::Text,
+        false if text.is_empty() && row.may_hide_string(column) => Shape::Empty,
+        false => return,
+    };
+    target.observe(shape, text, row.record.first_line);
 }
 
 struct Schemas<'a, 'b> {
@@ -204,18 +237,7 @@ impl<'a> Survey<'a> {
                 role => role == Role::LikelyTag,
             };
             target.are_tags_stated |= are_tags_stated;
-            let is_open = match target.role {
-                Role::Field(field_type) => {
-                    !matches!(field_type, Some(FieldType::String | FieldType::Boolean))
-                }
-                role => role == Role::LikelyTag,
-            };
-            if is_open
-                && let text = row.cell(column)
-                && !cell::is_missing(text)
-            {
-                target.observe(cell::shape(text, self.options.decimal_comma), text, row.record.first_line);
-            }
+            observe(target, row, column, self.options);
         }
     }
 

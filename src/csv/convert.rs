@@ -168,7 +168,7 @@ impl Point {
                 }
                 _ => continue,
             };
-            if text.is_empty() {
+            if text.is_empty() && !row.is_blank_string(column) {
                 continue;
             }
             line.push(if self.values.is_empty() { b' ' } else { b',' });

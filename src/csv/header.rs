@@ -62,6 +62,9 @@ impl Header<'_> {
         self.check_names(&columns)?;
         let find = |role| columns.iter().position(|column| column.role == role);
         let value = columns.iter().position(|column| column.name == "_value");
+        let is_annotated =
+            declared[..self.record.len()].iter().any(|it| it.is_grouped || !it.data_type.is_empty());
+        let is_influx_1 = !is_annotated && (has_tag_list || own_time_column(self.record) == Some(1));
         Ok(Table {
             width_min: self.record.filled_len(),
             width: self.record.len(),
@@ -77,9 +80,8 @@ impl Header<'_> {
                 (None, Some((name, _))) if name != "Local" => Some(TimeZone::parse(name)?),
                 (zone, _) => zone.clone(),
             },
-            is_annotated: declared[..self.record.len()]
-                .iter()
-                .any(|it| it.is_grouped || !it.data_type.is_empty()),
+            is_annotated,
+            is_influx_1,
             has_apostrophes,
             is_padded: self.record.len() > 1 && self.record.cells().skip(1).all(|name| name.starts_with(' ')),
             preamble: self.annotations.preamble(self.record).into(),

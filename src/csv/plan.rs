@@ -24,6 +24,8 @@ pub struct Plan {
     pub(crate) zone: Option<String>,
     pub(crate) targets: Targets,
     pub(crate) turns: Turns,
+    /// The readings that no file of this kind can confirm.
+    pub warnings: Vec<String>,
 }
 
 impl Plan {

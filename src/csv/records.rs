@@ -30,6 +30,8 @@ pub(crate) struct Record {
     /// The unquoted cells with one byte between them, and the end of each.
     text: String,
     ends: Vec<usize>,
+    /// Whether each cell is in quotes. Empty if none is.
+    quoted: Vec<bool>,
     /// One-based physical lines.
     pub first_line: u64,
     pub last_line: u64,
@@ -46,6 +48,26 @@ impl Record {
     pub(crate) fn get(&self, index: usize) -> &str {
         let Some(&end) = self.ends.get(index) else { return "" };
         &self.text[index.checked_sub(1).map_or(0, |previous| self.ends[previous] + 1)..end]
+    }
+
+    pub(crate) fn is_quoted(&self, index: usize) -> bool {
+        self.quoted.get(index) == Some(&true)
+    }
+
+    /// Fills `quoted`. As for the parser, a quote that does not start its cell is text.
+    fn find_quoted_cells(&mut self, separator: u8) {
+        let (mut is_start, mut has_quotes, mut is_inside) = (true, false, false);
+        for byte in self.raw.bytes() {
+            if std::mem::take(&mut is_start) {
+                has_quotes = byte == b'"';
+                self.quoted.push(has_quotes);
+            }
+            if has_quotes && byte == b'"' {
+                is_inside = !is_inside;
+            } else if !is_inside {
+                (is_start, has_quotes) = (byte == separator, false);
+            }
+        }
     }
 
     pub(crate) fn cells(&self) -> impl Iterator<Item = &str> {
@@ -177,6 +199,7 @@ impl<'a> Records<'a> {
         self.record.first_line = self.line_number;
         self.record.text.clear();
         self.record.ends.clear();
+        self.record.quoted.clear();
         let raw = self.record.raw.as_bytes();
         if raw.len() <= CELLS_MAX && memchr::memchr(b'"', raw).is_none() {
             self.split_unquoted();
@@ -236,6 +259,7 @@ impl<'a> Records<'a> {
             record.text.push(self.dialect.separator.into());
         }
         record.text.pop();
+        record.find_quoted_cells(self.dialect.separator);
         Ok(())
     }
 

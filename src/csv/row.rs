@@ -55,6 +55,8 @@ pub(crate) struct Table {
     pub zone: Option<TimeZone>,
     /// True if annotations give types or groups, and so say which columns are tags.
     pub is_annotated: bool,
+    /// True for the layout of InfluxDB 1, which starts with `name,time` or `name,tags,time`.
+    pub is_influx_1: bool,
     /// True for the console's download, which puts an apostrophe before text that resembles a number.
     pub has_apostrophes: bool,
     /// True if a space follows each separator of the header. Text then starts after such spaces.
@@ -86,6 +88,20 @@ impl<'a> Row<'a> {
         let cell = self.cell(column);
         let cell = if self.table.is_padded { cell.trim_start_matches(' ') } else { cell };
         if self.table.has_apostrophes { spreadsheet::unescape(cell) } else { cell.into() }
+    }
+
+    /// Returns whether a blank cell is a string: it is in quotes, but the time is not. A program that quotes
+    /// even the time also writes a missing value as `""`.
+    pub(crate) fn is_blank_string(self, column: usize) -> bool {
+        self.record.is_quoted(column) && !self.record.is_quoted(self.table.time_columns[0])
+    }
+
+    /// Returns whether an empty cell that is read as a missing value is also how its file spells an empty
+    /// string.
+    pub(crate) fn may_hide_string(self, column: usize) -> bool {
+        self.record.is_quoted(column)
+            || self.table.is_influx_1 && !self.table.has_apostrophes
+            || self.table.field_and_value.is_some_and(|(_, value)| value == column)
     }
 
     pub(crate) fn measurement(self) -> Cow<'a, str> {

@@ -93,6 +93,14 @@ fn mapping(text: &str, flags: &str) -> String {
     plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().mapping().join("\n")
 }
 
+/// Checks that the file is accepted with one warning for each expected text.
+#[track_caller]
+fn warned(text: &str, flags: &str, expected: &[&str]) {
+    let warnings = plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().warnings;
+    let matches = expected.iter().all(|part| warnings.iter().any(|it| it.contains(part)));
+    assert!(matches && warnings.len() == expected.len(), "{warnings:#?} is not {expected:#?}");
+}
+
 #[test]
 fn records_are_split_by_the_files_own_rules() {
     check("time;a,b\n@;1", "-m m", &[r"m a\,b=1 @"]);
@@ -251,6 +259,20 @@ fn types_come_from_flags_the_server_or_all_cells() {
     refused("time,n\n@,1", "-m old -types n=float", &["existing field is integer"]);
     refused("entity,v,time\na,1,@", "-m m", &["-tags entity"]);
     refused("_time,time\n@,1", "-m m", &["reserved"]);
+}
+
+#[test]
+fn quoted_empty_cell_is_an_empty_string() {
+    let flat = "name,t,time,s,u,v\nm,a,@,\"\",\" \",\nm,b,@,\"x,\"\"\",,1\nm,c,@,,\"\",2\n";
+    check(flat, "", &[r#"m,t=a s="",u=" " @"#, r#"m,t=b s="x,\"",v=1 @"#, r#"m,t=c u="",v=2 @"#]);
+    warned(flat, "", &[]);
+    check("time,id,n,s\n@,\"\",\"\",\"\"", "-m old", &["old s=\"\" @"]);
+    refused("name,t,time,s\nm,a,@,\"\"\nm,b,@,42", "", &["-types s=string"]);
+    let all_quoted = "time,n,s,v\n\"@\",\"1\",\"\",\"\"";
+    check(all_quoted, "-m old", &["old n=1i @"]);
+    warned(all_quoted, "-m old", &["\"s\" in line 2"]);
+    warned("name,tags,time,n,s\nold,id=1,@,1,", "", &["\"s\" in line 2"]);
+    warned("\u{feff}name,tags,time,n,s\nold,id=1,@,1,", "", &[]);
 }
 
 #[test]

@@ -96,6 +96,16 @@ fn check_tags(targets: &[Target], options: &Options) -> Option<String> {
     })
 }
 
+pub(crate) fn warn_of_empty_cells(targets: &[Target]) -> Option<String> {
+    let mut strings = targets.iter().filter(|target| target.role == Role::Field(Some(FieldType::String)));
+    let (name, cell) = strings.find_map(|it| Some((excerpt(&it.name), it.example(&[Empty])?)))?;
+    Some(format!(
+        "empty cells are skipped, as that of {name} in line {}, but a file like this may also mean an empty \
+         string by them; -format flatcsv tells the two apart",
+        cell.line
+    ))
+}
+
 /// Any column can contradict a decimal mark, but only its own cells confirm one: `1.5` may be a version.
 fn check_decimal_mark(targets: &[Target], options: &Options, separator: u8) -> Option<String> {
     let is_numeric = |target: &&Target| {

@@ -121,8 +121,16 @@ fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>
         Cell::Integer(value) => put_integer(out, *value),
         Cell::Unsigned(value) => put_unsigned(out, *value),
         Cell::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),
-        Cell::String(text) => put_text(out, &escape_for_spreadsheet(options, text)),
+        Cell::String(text) => put_string(out, options, text),
     }
+}
+
+/// Appends a string value. InfluxDB writes an empty one like a null, which an import could not tell apart.
+fn put_string(out: &mut Vec<u8>, options: Options, text: &[u8]) {
+    if options.is_for_spreadsheet && text.is_empty() {
+        return out.extend_from_slice(b"\"\"");
+    }
+    put_text(out, &escape_for_spreadsheet(options, text));
 }
 
 fn escape_for_spreadsheet(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
@@ -139,7 +147,7 @@ fn put_value(out: &mut Vec<u8>, options: Options, column: &Column, row: usize) {
         ColumnData::Integer(values) => put_integer(out, values[row]),
         ColumnData::Unsigned(values) => put_unsigned(out, values[row]),
         ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
-        ColumnData::String(values) => put_text(out, &escape_for_spreadsheet(options, values.get(row))),
+        ColumnData::String(values) => put_string(out, options, values.get(row)),
     }
 }
 
@@ -215,6 +223,13 @@ mod tests {
         };
         assert_eq!(encode(false), "name,tags,s,v\n+m,,=1+1,-1\n+m,,a=b,-0.5\n");
         assert_eq!(encode(true), "\u{feff}name,tags,s,v\n'+m,,'=1+1,-1\n'+m,,a=b,-0.5\n");
+    }
+
+    #[test]
+    fn spreadsheet_mode_tells_an_empty_string_from_a_null() {
+        let values = || [vec![Cell::text("")], vec![Cell::Null]];
+        assert!(encode_csv(true, ["s", "v"], values()).ends_with("m,,\"\",\n"));
+        assert!(encode_csv(false, ["s", "v"], values()).ends_with("m,,,\n"));
     }
 
     #[test]

@@ -94,6 +94,7 @@ pub(crate) fn run(
     }
     position.plan = Some(plan.digest());
     plan.mapping().iter().for_each(|line| log(&mut io::stdout(), line));
+    plan.warnings.iter().for_each(|text| log(&mut io::stderr(), &format!("warning: {text}")));
     if flags.dry_run {
         return with_bar(Some(input.length), |bar| dry_run(path, &input, &plan, bar));
     }
