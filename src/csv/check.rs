@@ -18,6 +18,7 @@ use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
 use crate::row::{Column, Role, Row, Table, TimeCache};
 use crate::tables::Tables;
+use crate::tag_list::TagLists;
 use crate::targets::{Binding, Catalog, Schema, Target, Targets};
 use crate::time_detector::TimeDetector;
 use crate::time_format::{ISO_DATE, Stamp, TimeFormat, may_be_interval};
@@ -40,12 +41,13 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     let time_format = survey.detector.finish(&mut survey.needs);
     survey.check_interval(time_format.as_ref().map(|(format, _)| format));
     types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
+    survey.needs.extend(survey.tag_lists.need());
     survey.check_name_column();
     survey.check_named_columns();
     if !survey.needs.is_empty() {
         return Err(refusal(survey.needs));
     }
-    let warnings = Vec::from_iter(types::warn_of_empty_cells(&survey.targets.all));
+    let warnings = survey.warnings();
     let Survey { text, time_columns, zone, targets, order, rows, is_annotated, .. } = survey;
     let time_columns = time_columns.unwrap_or_default();
     let plan = Plan {
@@ -124,6 +126,7 @@ struct Survey<'a> {
     text: Text,
     detector: TimeDetector,
     targets: Targets,
+    tag_lists: TagLists,
     order: Order,
     rows: u64,
     /// The columns that flags name, and that no table has had so far.
@@ -156,6 +159,7 @@ impl<'a> Survey<'a> {
             text: Text::default(),
             detector,
             targets: Targets::default(),
+            tag_lists: TagLists::default(),
             order: Order::default(),
             rows: 0,
             unseen_columns: options.named_columns().collect(),
@@ -186,6 +190,16 @@ impl<'a> Survey<'a> {
         }
         self.text = tables.records.text;
         Ok(())
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let has_apostrophes = self.table.as_ref().is_some_and(|table| table.has_apostrophes);
+        let warnings = [
+            self.tag_lists.warning(),
+            types::warn_of_tags(&self.targets.all, self.options, has_apostrophes),
+            types::warn_of_empty_cells(&self.targets.all),
+        ];
+        warnings.into_iter().flatten().collect()
     }
 
     fn add_table(&mut self, table: &Rc<Table>) {
@@ -229,14 +243,20 @@ impl<'a> Survey<'a> {
 
     fn add_cells(&mut self, row: Row<'_>) {
         let mut are_tags_stated = row.table.is_annotated;
+        // A result has at least one field.
+        let may_have_tags = row.table.is_influx_1 && row.table.width_min > row.table.time_columns[0] + 2;
         for (column, position) in self.binding.positions.iter().enumerate() {
             let target = &mut self.targets.all[*position];
             // Tidemark's own CSV has its tags before its fields.
             are_tags_stated |= match row.table.columns[column].role {
-                Role::TagList => !row.cell(column).is_empty(),
+                Role::TagList => {
+                    self.tag_lists.add(row, column, *position);
+                    !row.cell(column).is_empty()
+                }
                 role => role == Role::LikelyTag,
             };
             target.are_tags_stated |= are_tags_stated;
+            target.may_be_tag |= may_have_tags;
             observe(target, row, column, self.options);
         }
     }

@@ -42,7 +42,9 @@ impl Header<'_> {
     pub(crate) fn table(&self) -> Result<Table> {
         let (options, mut needs) = (self.options, Vec::new());
         let declared = self.annotations.declarations(self.record);
-        let has_tag_list = own_time_column(self.record) == Some(2) && self.record.get(1) == "tags";
+        let has_tag_list = own_time_column(self.record) == Some(2)
+            && self.record.get(1) == "tags"
+            && !options.is_tag("tags");
         let has_apostrophes = has_tag_list && self.text.has_byte_order_mark;
         let mut columns = Vec::new();
         for (index, declaration) in declared.iter().enumerate() {
@@ -68,6 +70,7 @@ impl Header<'_> {
         Ok(Table {
             width_min: self.record.filled_len(),
             width: self.record.len(),
+            width_max: self.record.len().max(if is_influx_1 { 0 } else { self.first_row.len() }),
             measurement_column: find(Role::Measurement),
             measurement: self.measurement(find(Role::Measurement).is_some(), &mut needs)?,
             field_and_value: find(Role::FieldName).zip(value),

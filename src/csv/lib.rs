@@ -25,6 +25,7 @@ mod plan;
 mod records;
 mod row;
 mod tables;
+mod tag_list;
 mod targets;
 #[cfg(test)]
 mod tests;

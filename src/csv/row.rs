@@ -43,6 +43,9 @@ pub(crate) struct Table {
     /// The number of cells in the header, without and with the blank ones at its end.
     pub width_min: usize,
     pub width: usize,
+    /// The number of cells with the blank ones that pad the rows. One more shows that a separator in a value
+    /// has shifted the cells after it, as a tab does in the shell's `csv`.
+    pub width_max: usize,
     /// The column with the measurement, and the `-measurement` that replaces it.
     pub measurement_column: Option<usize>,
     pub measurement: Option<String>,
@@ -129,7 +132,9 @@ impl<'a> Row<'a> {
     /// Checks the number of cells, the measurement and the field name.
     pub(crate) fn check(self) -> Result<(), BadRow> {
         let (record, table) = (self.record, self.table);
-        if record.len() < table.width_min || record.len() > table.width && record.filled_len() > table.width {
+        if !(table.width_min..=table.width_max).contains(&record.len())
+            || record.len() > table.width && record.filled_len() > table.width
+        {
             let (line, count, width) = (record.first_line, record.len(), table.width);
             return Err(BadRow(format!(
                 "line {line}: the header has {width} cells, but the row has {count}"

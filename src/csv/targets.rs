@@ -14,6 +14,7 @@ use crate::cell::{Mismatch, Shape, check_key, check_name};
 use crate::error::{BadRow, Error, Example, Result};
 use crate::options::Options;
 use crate::row::{Role, Row, Table};
+use crate::tag_list;
 
 /// The memory for targets, and an estimate of what one takes besides its names.
 const TARGETS_BYTES_MAX: usize = 48 << 20;
@@ -52,6 +53,8 @@ pub(crate) struct Target {
     shapes: u16,
     /// True if the file says which columns are tags.
     pub are_tags_stated: bool,
+    /// True if its table prints a tag in the same way, unless the query has grouped by it.
+    pub may_be_tag: bool,
 }
 
 impl Target {
@@ -119,6 +122,7 @@ impl Targets {
             examples: Vec::new(),
             shapes: 0,
             are_tags_stated: false,
+            may_be_tag: false,
         });
         Ok(self.all.len() - 1)
     }
@@ -190,7 +194,7 @@ impl Binding {
             let target = &targets.all[*position];
             let result = match target.role {
                 Role::Tag | Role::LikelyTag => put(&target.key, &row.text(column)),
-                Role::TagList => split_tags(&row.text(column), put_unescaped(&mut put)),
+                Role::TagList => tag_list::split(&row.text(column), put_unescaped(&mut put)),
                 _ => continue,
             };
             result.map_err(|mismatch| row.bad_cell(column, mismatch))?;
@@ -229,42 +233,4 @@ fn put_unescaped(put: &mut Put<'_>) -> impl FnMut(&str, &str) -> Result<(), Mism
         escape_tag_into(&mut escaped, key.as_bytes());
         put(&escaped, &value)
     }
-}
-
-/// Visits the pairs of `a=1,b=2`. The server escapes commas, but the shell does not, so a piece without `=`
-/// continues the previous value.
-fn split_tags(list: &str, mut visit: impl FnMut(&str, &str) -> Result<(), Mismatch>) -> Result<(), Mismatch> {
-    fn find(list: &str, from: usize, mark: u8) -> Option<usize> {
-        let bytes = list.as_bytes();
-        (from..bytes.len()).find(|at| bytes[*at] == mark && bytes[..*at].last() != Some(&b'\\'))
-    }
-    let (mut start, mut previous) = (0, "=");
-    while start < list.len() {
-        let equals = find(list, start, b'=').ok_or(Mismatch("is not a list of tags"))?;
-        // The value ends at the last comma before the next key.
-        let mut end = find(list, equals, b',').unwrap_or(list.len());
-        match find(list, end, b'=') {
-            None => end = list.len(),
-            Some(next) => {
-                while let Some(comma) = find(&list[..next], end + 1, b',') {
-                    end = comma;
-                }
-            }
-        }
-        if start > 0 && is_out_of_order(previous, &list[start..=equals]) {
-            return Err(Mismatch(
-                "has unsorted keys, so a value may have a comma: export with -format flatcsv",
-            ));
-        }
-        previous = &list[start..=equals];
-        visit(&list[start..equals], &list[equals + 1..end])?;
-        start = end + 1;
-    }
-    Ok(())
-}
-
-/// Returns whether two keys, each with its `=`, are sorted neither as text nor by their names.
-fn is_out_of_order(first: &str, second: &str) -> bool {
-    let name = |key: &str| unescape_tag(&key.as_bytes()[..key.len() - 1]).to_vec();
-    first > second && name(first) > name(second)
 }

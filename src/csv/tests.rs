@@ -353,10 +353,52 @@ fn file_without_rows_needs_a_header() {
 
 #[test]
 fn tag_values_are_neither_split_nor_padded() {
-    check("name,tags,time,v\nm,\"host=c,d=e\",@,1", "", &["line 2, column \"tags\""]);
     check("name,tags,time,v\nm,\"a=1,a1=2\",@,1\nm,\"a1=2,a=1\",@,1", "", &["m,a=1,a1=2 ", "m,a1=2,a=1 "]);
     check("time, room, v\n@, a, 77", "-m m -tags room", &["m,room=a v=77 @"]);
     check("time,room,v\n@, a,77", "-m m -tags room", &["m,room=\\ a v=77 @"]);
+}
+
+#[test]
+fn tag_list_is_split_only_if_nothing_contradicts_that() {
+    let rows = |lists: &[&str], between: &str| {
+        let rows = Vec::from_iter(lists.iter().map(|list| format!("m,\"{list}\",@,1\n")));
+        format!("name,tags,time,v\n{}", rows.join(between))
+    };
+    let (shell, server) = (|lists| rows(lists, "name,tags,time,v\n"), |lists| rows(lists, ""));
+    refused(&shell(&["host=a", "host=a,x=c"]), "", &["different keys"]);
+    refused(&server(&["host=a b", "host=a,x=c"]), "", &["different keys"]);
+    refused(&shell(&["host=c,d=e"]), "", &["-format flatcsv"]);
+    refused(&shell(&["a=1,a=2"]), "", &["repeated keys"]);
+    refused(&shell(&[r"a=x\,y z"]), "", &["backslash"]);
+    check(&shell(&["a=1,b=", "a=2,3,b=4"]), "", &["m,a=1 v", r"m,a=2\,3,b=4 v"]);
+    warned(&shell(&["a=1,b=", "a=2,3,b=4"]), "", &["-format flatcsv"]);
+    warned(&shell(&["a=1", "a=2,3"]), "", &[]);
+    let sparse = server(&[r"a=x\,b\=c\ d", "a=x,b=c"]);
+    check(&sparse, "", &[r"m,a=x\,b\=c\ d v", "m,a=x,b=c v"]);
+    warned(&sparse, "", &[]);
+    check(&server(&["a=b"]), "-tags tags", &[r"m,tags=a\=b v"]);
+}
+
+#[test]
+fn fields_that_may_be_tags_are_named() {
+    for text in
+        ["name,time,id,v\nm,@,7,1", "name,tags,time,id,v\nm,,@,7,1", "name,tags,time,id,v\nm,a=1,@,x,1"]
+    {
+        warned(text, "", &["(\"id\", \"v\")"]);
+        warned(text, "-tags id", &[]);
+        warned(text, "-tags ''", &[]);
+    }
+    warned("name,time,v\nm,@,1", "", &[]);
+    warned("name,time,id,n\nold,@,7,1", "", &[]);
+    warned("name,host,time,id,v\nm,a,@,7,1", "", &[]);
+    warned("\u{feff}name,tags,time,id,v\nm,,@,7,1", "", &[]);
+}
+
+#[test]
+fn shifted_cells_are_not_taken_for_padding() {
+    check("name,tags,time,s,u\nm,a=1,@,tab,here,", "", &["line 2: the header has 5 cells"]);
+    check("time,a,b\n@,1,\n@,1,5,", "-m m", &["m a=1 @", "line 3: the header has 3 cells"]);
+    check("time,a\n@,1,\n@,1,", "-m m", &["m a=1 @", "m a=1 @"]);
 }
 
 #[test]
@@ -397,14 +439,14 @@ fn rows_that_would_lose_values_are_refused() {
 
 #[test]
 fn own_csv_needs_no_flags() {
-    let text = "name,tags,time,v,s\nm,\"a=x\\,y\\ z,b=p,q,c=\",1706140800000000000,1,t\n\
+    let text = "name,tags,time,v,s\nm,\"a=x,y z,b=p,q,c=\",1706140800000000000,1,t\n\
                 name,time,w\nn,1706140800000000000,2";
     check(text, "", &[r#"m,a=x\,y\ z,b=p\,q v=1,s="t" @"#, "n w=2 @"]);
     check("name,host,time,v,s\nm,a,@,1,t", "", &["m,host=a v=1,s=\"t\" @"]);
     check("\u{feff}name,tags,time,s,name\nm,a=1,@,'007,'x", "", &["m,a=1 s=\"007\",name=\"'x\" @"]);
     check("name,time,v\na,@,1\nb,@,2", "-m m -tags name", &["m,name=a v=1 @", "m,name=b v=2 @"]);
     check("name,time,v\na,@,1\n#b,@,1", "", &["a v=1 @", "line 3, column \"name\""]);
-    check("name,tags,time,v\nm,\"a=1,a=2\",@,1", "", &["line 2, column \"tags\""]);
+    check("name,tags,time,a,v\nm,a=1,@,2,1", "-tags a", &["line 2, column \"tags\""]);
     refused("name,time,v\na,@,1\nb,@,2", "-m m", &["-tags name"]);
     refused("name,temp,time\na,20,@", "", &["-tags temp"]);
     refused("name,tags,time,host,v\nm,,@,a,1", "", &["-tags host"]);

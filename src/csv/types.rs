@@ -3,6 +3,8 @@
 //! A new field is a float if all its cells are numbers, a boolean if all are booleans, and a string if none
 //! is a number. Anything else needs `-types`, so that a type never depends on how many cells agree.
 
+use std::collections::BTreeSet;
+
 use tidemark_model::FieldType;
 
 use crate::cell::Shape::{self, *};
@@ -92,6 +94,27 @@ fn check_tags(targets: &[Target], options: &Options) -> Option<String> {
              for none",
             excerpt(&first.name),
             list_flag("tags", names)
+        )
+    })
+}
+
+/// Names the new fields that may have been tags. With `has_apostrophes`, a tag does not look like a number.
+pub(crate) fn warn_of_tags(targets: &[Target], options: &Options, has_apostrophes: bool) -> Option<String> {
+    /// Enough to recognize the table.
+    const NAMES_MAX: usize = 5;
+    let is_unclear = |target: &&Target| {
+        let has_numbers = !has_apostrophes && target.example(&NUMBERS).is_some();
+        target.may_be_tag
+            && target.origin == Origin::Cells
+            && (has_numbers || target.example(&[Text, Boolean]).is_some())
+    };
+    let names = BTreeSet::from_iter(targets.iter().filter(is_unclear).map(|target| &target.name));
+    (options.tags.is_none() && !names.is_empty()).then(|| {
+        format!(
+            "the columns after the time become fields ({}{}), but without GROUP BY * some may be tags: list \
+             those with -tags, or add -tags '' for none",
+            Vec::from_iter(names.iter().take(NAMES_MAX).map(|name| excerpt(name))).join(", "),
+            if names.len() > NAMES_MAX { ", …" } else { "" }
         )
     })
 }
