@@ -11,6 +11,7 @@ use tidemark_model::FieldType;
 use crate::cell::Shape;
 use crate::convert::storable;
 use crate::error::{Error, Example, Result, excerpt};
+use crate::intervals::Intervals;
 use crate::local_time::{Instant, resolve};
 use crate::options::{Options, flag, list_flag};
 use crate::order::Order;
@@ -21,7 +22,7 @@ use crate::tables::Tables;
 use crate::tag_list::TagLists;
 use crate::targets::{Binding, Catalog, Schema, Target, Targets};
 use crate::time_detector::TimeDetector;
-use crate::time_format::{ISO_DATE, Stamp, TimeFormat, may_be_interval};
+use crate::time_format::{ISO_DATE, Stamp, TimeFormat};
 use crate::{cell, dialect, duplicates, types};
 
 /// The most causes that a refusal lists.
@@ -48,6 +49,7 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
         return Err(refusal(survey.needs));
     }
     let warnings = survey.warnings();
+    let offset = survey.intervals.reading();
     let Survey { text, time_columns, zone, targets, order, rows, is_annotated, .. } = survey;
     let time_columns = time_columns.unwrap_or_default();
     let plan = Plan {
@@ -57,6 +59,7 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
         time_format,
         time_columns,
         zone,
+        offset,
         targets,
         turns,
         warnings,
@@ -135,8 +138,7 @@ struct Survey<'a> {
     zone: Option<String>,
     is_annotated: bool,
     has_offsets: bool,
-    /// The first time whose offset may be the end of an interval.
-    interval: Option<Example>,
+    intervals: Intervals,
     /// The first measurement that `-measurement` replaces.
     replaced: Option<String>,
     /// True once `needs` has an entry about the zone, or about `replaced`.
@@ -167,7 +169,7 @@ impl<'a> Survey<'a> {
             zone: None,
             is_annotated: true,
             has_offsets: false,
-            interval: None,
+            intervals: Intervals::default(),
             replaced: None,
             has_zone_need: false,
             has_measurement_need: false,
@@ -298,9 +300,9 @@ impl<'a> Survey<'a> {
 
     fn add_time(&mut self, row: Row<'_>, stamp: Stamp, instant: Option<Instant>) -> Result {
         let (line, zone) = (row.record.first_line, row.table.zone.as_ref());
-        if matches!(stamp, Stamp::Utc(_)) {
+        if let Stamp::Utc(utc) = stamp {
             self.has_offsets = true;
-            self.find_interval(row);
+            self.add_offset(row, utc);
         } else if self.zone.is_none() {
             self.zone = zone.map(|zone| zone.name.clone());
         }
@@ -327,18 +329,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn find_interval(&mut self, row: Row<'_>) {
-        let mut joined = String::new();
-        let text = row.time(&mut joined);
+    fn add_offset(&mut self, row: Row<'_>, utc: i128) {
         let format = row.table.time_format.as_ref().or(self.options.time_format.as_ref());
-        if self.interval.is_none() && may_be_interval(text) && !format.is_some_and(TimeFormat::states_offset)
-        {
-            self.interval = Some(Example::new(row.record.first_line, text));
-        }
+        let is_stated = || format.is_some_and(TimeFormat::states_offset);
+        self.intervals.add(row.time(&mut String::new()), utc, row.record.first_line, is_stated);
     }
 
     fn check_interval(&mut self, format: Option<&TimeFormat>) {
-        let Some(time) = &self.interval else { return };
+        let Some(time) = self.intervals.suspect() else { return };
         let pattern = match format {
             Some(TimeFormat::Pattern { text, .. }) => text,
             _ => ISO_DATE,

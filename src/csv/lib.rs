@@ -17,6 +17,7 @@ mod dialect;
 mod duplicates;
 mod error;
 mod header;
+mod intervals;
 mod local_time;
 mod mapping;
 mod options;

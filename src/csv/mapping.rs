@@ -22,6 +22,7 @@ impl Plan {
             let clock = if is_detected { " and any time of day" } else { "" };
             lines.push(format!("Time: {}{clock}, as in {cell}", format.flag()));
         }
+        lines.extend(self.offset.iter().map(|reading| format!("Offset from UTC: {reading}")));
         lines.push(format!("Decimal mark: {}", if self.options.decimal_comma { "comma" } else { "point" }));
         lines.extend(self.zone.iter().map(|zone| format!("Zone: {zone}")));
         if self.options.zone.is_some() && self.zone.is_none() {

@@ -22,6 +22,8 @@ pub struct Plan {
     pub(crate) time_columns: Vec<String>,
     /// The zone of the first time without an offset.
     pub(crate) zone: Option<String>,
+    /// How the first time with a negative offset is read.
+    pub(crate) offset: Option<String>,
     pub(crate) targets: Targets,
     pub(crate) turns: Turns,
     /// The readings that no file of this kind can confirm.

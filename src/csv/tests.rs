@@ -314,6 +314,22 @@ fn interval_is_not_read_as_an_offset() {
 }
 
 #[test]
+fn column_of_night_shifts_is_not_read_as_offsets() {
+    let file = |times: &str| {
+        let rows = times.split(';').enumerate().map(|(at, time)| format!("2024-01-0{}{time},1\n", at + 1));
+        format!("time,v\n{}", String::from_iter(rows))
+    };
+    for times in [" 22:00-06:00", "T22:00-06:00;T23:00-05:00", "T08:00:00-09:00;T09:00:00-10:00"] {
+        refused(&file(times), "-m m", &["may be an interval"]);
+        assert!(mapping(&file(times), "-m m -time-format %Y-%m-%d%z").contains("Offset from UTC"));
+    }
+    let reading = "Offset from UTC: \"2024-01-01T22:00-06:00\" in line 2 is 2024-01-02T04:00:00Z";
+    assert!(mapping(&file("T22:00-06:00;T22:00-06:00"), "-m m").contains(reading));
+    let zones = ["m v=1 2024-01-01T15:00:00", "m v=1 2024-01-02T18:00:00"];
+    check(&file("T10:00:00-05:00;T10:00:00-08:00"), "-m m", &zones);
+}
+
+#[test]
 fn time_format_cannot_skip_a_unit() {
     refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %M:%S", &["%M needs %H"]);
     refused("time,v\n2024-01-25 01:07,1", "-m m -time-format %Y-%m-%d %H:%S", &["%S needs %M"]);

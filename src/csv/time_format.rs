@@ -99,30 +99,6 @@ fn skips_a_unit(items: &[Item<'_>]) -> bool {
         || has(Numeric::Minute) && !has(Numeric::Hour) && !has(Numeric::Hour12)
 }
 
-/// Returns whether the offset of a time may be the end of an interval, as in `10:00-10:15`. It may if it is
-/// negative, unless some zone has it and it follows seconds, or `T` and a time that is no earlier.
-pub(crate) fn may_be_interval(cell: &str) -> bool {
-    let rest = cell.trim_end_matches(|char: char| char.is_ascii_digit() || matches!(char, ':' | ' '));
-    let Some(start) = rest.strip_suffix(['-', '\u{2212}']).filter(|start| !start.is_empty()) else {
-        return false;
-    };
-    let end = &cell[rest.len()..];
-    let (hours, minutes) = end.split_at(end.len().min(2));
-    let is_real = match minutes.trim_start_matches([':', ' ']) {
-        "" | "00" => hours <= "12",
-        "30" => matches!(hours, "02" | "03" | "04" | "09"),
-        _ => false,
-    };
-    let is_backward = || {
-        let (_, clock) = start.rsplit_once('T')?;
-        let minute = if minutes.ends_with("30") { 30 } else { 0 };
-        let end = NaiveTime::from_hms_opt(hours.parse().ok()?, minute, 0)?;
-        // As an end, 00:00 is the next midnight.
-        Some(end != NaiveTime::MIN && end <= read_clock(clock)?.0)
-    };
-    !is_real || start.bytes().filter(|byte| *byte == b':').count() < 2 && is_backward() != Some(true)
-}
-
 /// Reads a decimal number exactly, which a float could not.
 fn read_epoch(cell: &str, unit: Precision) -> Option<i128> {
     let (whole, fraction) = cell.split_once(['.', ',']).unwrap_or((cell, ""));
