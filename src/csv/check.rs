@@ -42,7 +42,8 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     let time_format = survey.detector.finish(&mut survey.needs);
     survey.check_interval(time_format.as_ref().map(|(format, _)| format));
     types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
-    survey.needs.extend(survey.tag_lists.need());
+    // The rows of a rejects file have been checked with the other rows of their source.
+    survey.needs.extend(survey.tag_lists.need().filter(|_| !survey.text.is_rejects));
     survey.check_name_column();
     survey.check_named_columns();
     if !survey.needs.is_empty() {

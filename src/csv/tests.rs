@@ -392,6 +392,8 @@ fn tag_list_is_split_only_if_nothing_contradicts_that() {
     let sparse = server(&[r"a=x\,b\=c\ d", "a=x,b=c"]);
     check(&sparse, "", &[r"m,a=x\,b\=c\ d v", "m,a=x,b=c v"]);
     warned(&sparse, "", &[]);
+    let rejects = format!("{REJECTS_HEADING}\n{}", rows(&["a=x", "a=x,b=c"], "# error: why\n"));
+    check(&rejects, "", &["m,a=x v", "m,a=x,b=c v"]);
     check(&server(&["a=b"]), "-tags tags", &[r"m,tags=a\=b v"]);
 }
 
