@@ -19,7 +19,7 @@ use super::resume::{self, Position};
 use super::source::Source;
 use super::statements::{Outcome, StatementRunner};
 use super::writer::Writer;
-use super::{foreign, times};
+use super::{foreign, last_line, times};
 use crate::error::{Error, Result};
 use crate::session::Session;
 use crate::{progress, text};
@@ -115,7 +115,11 @@ impl Import<'_> {
                 end_offset: lines.offset(),
             };
             let at_line = |error: Error| error.reword(|rest| format!("line {} {rest}", place.first_line));
-            match self.section.read(&line) {
+            let content = self.section.read(&line);
+            if !matches!(content, Content::Point) {
+                self.note_export(&line, place.first_line);
+            }
+            match content {
                 Content::Heading(heading) => {
                     // Flush first, because the buffered lines belong to the previous heading.
                     self.writer.write_batch()?;
@@ -133,6 +137,15 @@ impl Import<'_> {
             if self.writer.advance(lines.offset(), self.section.is_dml)? {
                 self.writer.bar.set_position(lines.source().bytes_read());
             }
+        }
+    }
+
+    /// Recognizes an export by a line that is not a point, and warns if it ends within such a line.
+    fn note_export(&mut self, line: &[u8], number: u64) {
+        if line.ends_with(b"\n") {
+            self.writer.position.is_export |= last_line::marks_export(line);
+        } else if self.writer.position.is_export {
+            self.writer.warn_of_cut(number, last_line::EXPORT_ENDING);
         }
     }
 
@@ -177,8 +190,8 @@ impl Import<'_> {
             );
             self.record_outcome(place.first_line, outcome?);
         }
-        if !line.ends_with(b"\n") {
-            self.writer.warn_if_cut_off(line, place.first_line);
+        if !line.ends_with(b"\n") && !self.writer.check_last_line(line, place.first_line)? {
+            return Ok(());
         }
         if kind == LineKind::Terminated {
             self.writer.batch.add(line, place);

@@ -13,6 +13,7 @@ mod destination;
 mod foreign;
 mod heading;
 mod input;
+mod last_line;
 mod line_protocol;
 mod lines;
 mod log;

@@ -37,6 +37,9 @@ pub(crate) struct Position {
     pub lines: u64,
     /// True in the `# DML` section.
     pub is_dml: bool,
+    /// True once a line has shown that the file is an export.
+    #[serde(default)]
+    pub is_export: bool,
     pub database: String,
     pub retention_policy: String,
     /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.

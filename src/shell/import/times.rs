@@ -11,7 +11,7 @@ use tidemark_line_protocol::Precision;
 use crate::connection::Connection;
 use crate::error::Result;
 
-const YEAR_NS: i64 = 365 * 86_400 * 1_000_000_000;
+pub(crate) const YEAR_NS: i64 = 365 * 86_400 * 1_000_000_000;
 
 /// Parses `-precision`, which is empty if absent.
 pub(crate) fn parse_precision(flag: &str) -> Result<Option<Precision>> {
@@ -43,8 +43,8 @@ pub(crate) fn of_line(line: &[u8], precision: Precision) -> Option<i64> {
 /// The earliest and the latest time of some points, in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TimeSpan {
-    first: i64,
-    last: i64,
+    pub first: i64,
+    pub last: i64,
 }
 
 impl TimeSpan {
@@ -64,11 +64,6 @@ impl TimeSpan {
         };
         let unit = [self.last, self.first].into_iter().filter(|time| *time < YEAR_NS).find_map(fitting)?;
         Some(format!("warning: points are stored in 1970; their timestamps fit -precision {}", unit.token()))
-    }
-
-    /// Returns whether `time` is missing or before 1980, although all these points are recent.
-    pub(crate) fn suggests_cut(self, time: Option<i64>) -> bool {
-        self.first >= plausible_times().start && time.is_none_or(|time| time < 10 * YEAR_NS)
     }
 }
 

@@ -18,6 +18,7 @@ use tidemark_line_protocol::Precision;
 use super::batch::Batch;
 use super::delivery::{self, Delivery};
 use super::input::format_path_error;
+use super::last_line::{self, LastLine};
 use super::log::log;
 use super::rejects::{Rejects, UNCONFIRMED_PREFIX};
 use super::report::RejectedLines;
@@ -330,16 +331,37 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Warns if the last line of a file, which has no newline, seems to have lost part of its timestamp.
-    pub(crate) fn warn_if_cut_off(&self, line: &[u8], number: u64) {
+    /// Checks the last point of a file, which has no line break. If it is cut off, counts it as failed and
+    /// returns `false`.
+    pub(crate) fn check_last_line(&mut self, line: &[u8], number: u64) -> Result<bool> {
         let pending =
             (0..self.batch.len()).filter_map(|at| times::of_line(self.batch.line(at), self.precision));
         let others = pending.fold(self.position.times, TimeSpan::with);
-        if others.is_some_and(|span| span.suggests_cut(times::of_line(line, self.precision))) {
-            self.warn(&format!(
-                "warning: line {number} may be cut off: it has no newline, and no timestamp like the others"
-            ));
+        let cause = match last_line::judge(line, self.precision, others, self.position.is_export) {
+            LastLine::CutOff(cause) => cause,
+            LastLine::Doubtful(cause) => {
+                self.warn_of_cut(number, cause);
+                return Ok(true);
+            }
+            LastLine::Complete => return Ok(true),
+        };
+        self.write_batch()?;
+        self.position.failed += 1;
+        let reason = format!("line {number} is cut off, and was not written: {cause}");
+        if let Some(rejects) = &mut self.rejects {
+            // As a comment, because it would look complete there.
+            rejects.add_unconfirmed(&self.target, line, &reason).map_err(rejects_error)?;
         }
+        self.warn(&format!(
+            "error: {reason}; import a complete copy of the file, or end the line with a line break if it is \
+             right: {}",
+            String::from_utf8_lossy(line)
+        ));
+        Ok(false)
+    }
+
+    pub(crate) fn warn_of_cut(&self, line: u64, cause: &str) {
+        self.warn(&format!("warning: the file may be cut off in line {line}: {cause}"));
     }
 
     /// Counts and reports the batch's bad rows from the position up to `offset`, and advances the position.

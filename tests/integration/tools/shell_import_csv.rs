@@ -222,6 +222,21 @@ fn line_protocol_does_not_land_in_1970_unnoticed() {
     check(&import_file(&node, "d v=1 1\n", "-database d -precision sec"), 1, &["unknown precision"]);
     assert_points(&node, "d", &[POINT, "a v=1 472222", "b v=1,w=1 472222", "c v=1 472222"]);
     check(&import_file(&node, "e v=1 1700000000\n", "-database d"), 0, &["1970", "-precision s"]);
-    let cut = "f v=1 1700000000000000000\nf v=2 17000000";
-    check(&import_file(&node, cut, "-database d"), 0, &["line 2 may be cut off"]);
+}
+
+#[test]
+fn last_line_that_is_cut_off_is_not_written() {
+    let lines = ["m v=1 400000", "m v=25 400001"];
+    let node = node_with(&lines);
+    let export = shell(&node, &words("-export -database d")).out;
+    let plain = "m v=1 1440000000000000000\nm v=25 1440003600000000000\n";
+    // The export is cut in its last value, and the other file in its last timestamp.
+    for (database, file, lost_bytes) in [("export", export.as_str(), 22), ("plain", plain, 2)] {
+        let flags = format!("-newdb {database}");
+        let run = import_file(&node, &file[..file.len() - lost_bytes], &flags);
+        check(&run, 1, &["is cut off", "Processed 1 inserts", "Failed 1 inserts"]);
+        assert_points(&node, database, &lines[..1]);
+        check(&import_file(&node, file.trim_end(), &flags), 0, &[]);
+        assert_points(&node, database, &lines);
+    }
 }
