@@ -8,8 +8,10 @@ use std::rc::Rc;
 
 use tidemark_model::FieldType;
 
+use crate::cell::Shape;
 use crate::convert::storable;
 use crate::error::{Error, Example, Result, excerpt};
+use crate::intervals::Intervals;
 use crate::local_time::{Instant, resolve};
 use crate::options::{Options, flag, list_flag};
 use crate::order::Order;
@@ -17,9 +19,10 @@ use crate::plan::Plan;
 use crate::records::{Dialect, Open, Text};
 use crate::row::{Column, Role, Row, Table, TimeCache};
 use crate::tables::Tables;
-use crate::targets::{Binding, Catalog, Schema, Targets};
+use crate::tag_list::TagLists;
+use crate::targets::{Binding, Catalog, Schema, Target, Targets};
 use crate::time_detector::TimeDetector;
-use crate::time_format::{ISO_DATE, Stamp, TimeFormat, may_be_interval};
+use crate::time_format::{ISO_DATE, Stamp, TimeFormat};
 use crate::{cell, dialect, duplicates, types};
 
 /// The most causes that a refusal lists.
@@ -39,15 +42,29 @@ pub fn check(open: &mut Open<'_>, options: &Options, catalog: &mut Catalog<'_>) 
     let time_format = survey.detector.finish(&mut survey.needs);
     survey.check_interval(time_format.as_ref().map(|(format, _)| format));
     types::decide(&mut survey.targets.all, options, dialect.separator, &mut survey.needs);
+    // The rows of a rejects file have been checked with the other rows of their source.
+    survey.needs.extend(survey.tag_lists.need().filter(|_| !survey.text.is_rejects));
     survey.check_name_column();
     survey.check_named_columns();
     if !survey.needs.is_empty() {
         return Err(refusal(survey.needs));
     }
+    let warnings = survey.warnings();
+    let offset = survey.intervals.reading();
     let Survey { text, time_columns, zone, targets, order, rows, is_annotated, .. } = survey;
     let time_columns = time_columns.unwrap_or_default();
-    let plan =
-        Plan { options: options.clone(), dialect, text, time_format, time_columns, zone, targets, turns };
+    let plan = Plan {
+        options: options.clone(),
+        dialect,
+        text,
+        time_format,
+        time_columns,
+        zone,
+        offset,
+        targets,
+        turns,
+        warnings,
+    };
     if order.may_have_duplicates && !options.keep_last && !is_annotated {
         duplicates::check(open, &plan, rows, duplicates::VALUES_MAX)?;
     }
@@ -64,6 +81,28 @@ fn add_need(needs: &mut Vec<String>, need: String) {
     if needs.len() < NEEDS_MAX && !needs.contains(&need) {
         needs.push(need);
     }
+}
+
+/// Records what a cell shows about its target's type.
+#[inline]
+fn observe(target: &mut Target, row: Row<'_>, column: usize, options: &Options) {
+    let may_be_string = matches!(target.role, Role::Field(None | Some(FieldType::String)));
+    let is_open = match target.role {
+        Role::Field(field_type) => !matches!(field_type, Some(FieldType::String | FieldType::Boolean)),
+        role => role == Role::LikelyTag,
+    };
+    if !is_open && !may_be_string {
+        return;
+    }
+    let text = row.cell(column);
+    let shape = match is_open && !cell::is_missing(text) {
+        true => cell::shape(text, options.decimal_comma),
+        false if !may_be_string || !text.trim_ascii().is_empty() => return,
+        false if row.is_blank_string(column) => Shape::Text,
+        false if text.is_empty() && row.may_hide_string(column) => Shape::Empty,
+        false => return,
+    };
+    target.observe(shape, text, row.record.first_line);
 }
 
 struct Schemas<'a, 'b> {
@@ -91,6 +130,7 @@ struct Survey<'a> {
     text: Text,
     detector: TimeDetector,
     targets: Targets,
+    tag_lists: TagLists,
     order: Order,
     rows: u64,
     /// The columns that flags name, and that no table has had so far.
@@ -99,8 +139,7 @@ struct Survey<'a> {
     zone: Option<String>,
     is_annotated: bool,
     has_offsets: bool,
-    /// The first time whose offset may be the end of an interval.
-    interval: Option<Example>,
+    intervals: Intervals,
     /// The first measurement that `-measurement` replaces.
     replaced: Option<String>,
     /// True once `needs` has an entry about the zone, or about `replaced`.
@@ -123,6 +162,7 @@ impl<'a> Survey<'a> {
             text: Text::default(),
             detector,
             targets: Targets::default(),
+            tag_lists: TagLists::default(),
             order: Order::default(),
             rows: 0,
             unseen_columns: options.named_columns().collect(),
@@ -130,7 +170,7 @@ impl<'a> Survey<'a> {
             zone: None,
             is_annotated: true,
             has_offsets: false,
-            interval: None,
+            intervals: Intervals::default(),
             replaced: None,
             has_zone_need: false,
             has_measurement_need: false,
@@ -153,6 +193,16 @@ impl<'a> Survey<'a> {
         }
         self.text = tables.records.text;
         Ok(())
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let has_apostrophes = self.table.as_ref().is_some_and(|table| table.has_apostrophes);
+        let warnings = [
+            self.tag_lists.warning(),
+            types::warn_of_tags(&self.targets.all, self.options, has_apostrophes),
+            types::warn_of_empty_cells(&self.targets.all),
+        ];
+        warnings.into_iter().flatten().collect()
     }
 
     fn add_table(&mut self, table: &Rc<Table>) {
@@ -196,26 +246,21 @@ impl<'a> Survey<'a> {
 
     fn add_cells(&mut self, row: Row<'_>) {
         let mut are_tags_stated = row.table.is_annotated;
+        // A result has at least one field.
+        let may_have_tags = row.table.is_influx_1 && row.table.width_min > row.table.time_columns[0] + 2;
         for (column, position) in self.binding.positions.iter().enumerate() {
             let target = &mut self.targets.all[*position];
             // Tidemark's own CSV has its tags before its fields.
             are_tags_stated |= match row.table.columns[column].role {
-                Role::TagList => !row.cell(column).is_empty(),
-                role => role == Role::LikelyTag,
-            };
-            target.are_tags_stated |= are_tags_stated;
-            let is_open = match target.role {
-                Role::Field(field_type) => {
-                    !matches!(field_type, Some(FieldType::String | FieldType::Boolean))
+                Role::TagList => {
+                    self.tag_lists.add(row, column, *position);
+                    !row.cell(column).is_empty()
                 }
                 role => role == Role::LikelyTag,
             };
-            if is_open
-                && let text = row.cell(column)
-                && !cell::is_missing(text)
-            {
-                target.observe(cell::shape(text, self.options.decimal_comma), text, row.record.first_line);
-            }
+            target.are_tags_stated |= are_tags_stated;
+            target.may_be_tag |= may_have_tags;
+            observe(target, row, column, self.options);
         }
     }
 
@@ -256,9 +301,9 @@ impl<'a> Survey<'a> {
 
     fn add_time(&mut self, row: Row<'_>, stamp: Stamp, instant: Option<Instant>) -> Result {
         let (line, zone) = (row.record.first_line, row.table.zone.as_ref());
-        if matches!(stamp, Stamp::Utc(_)) {
+        if let Stamp::Utc(utc) = stamp {
             self.has_offsets = true;
-            self.find_interval(row);
+            self.add_offset(row, utc);
         } else if self.zone.is_none() {
             self.zone = zone.map(|zone| zone.name.clone());
         }
@@ -285,18 +330,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn find_interval(&mut self, row: Row<'_>) {
-        let mut joined = String::new();
-        let text = row.time(&mut joined);
+    fn add_offset(&mut self, row: Row<'_>, utc: i128) {
         let format = row.table.time_format.as_ref().or(self.options.time_format.as_ref());
-        if self.interval.is_none() && may_be_interval(text) && !format.is_some_and(TimeFormat::states_offset)
-        {
-            self.interval = Some(Example::new(row.record.first_line, text));
-        }
+        let is_stated = || format.is_some_and(TimeFormat::states_offset);
+        self.intervals.add(row.time(&mut String::new()), utc, row.record.first_line, is_stated);
     }
 
     fn check_interval(&mut self, format: Option<&TimeFormat>) {
-        let Some(time) = &self.interval else { return };
+        let Some(time) = self.intervals.suspect() else { return };
         let pattern = match format {
             Some(TimeFormat::Pattern { text, .. }) => text,
             _ => ISO_DATE,

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
 use crate::annotations::{Annotations, Declaration};
 use crate::cell::check_measurement;
@@ -10,7 +10,7 @@ use crate::error::{Error, Result, excerpt};
 use crate::local_time::TimeZone;
 use crate::options::{Options, list_flag};
 use crate::records::{Record, Text};
-use crate::row::{Column, Role, Table, without_apostrophe};
+use crate::row::{Column, Role, Table};
 use crate::time_detector::{is_date, read_date};
 use crate::time_format::{Stamp, read_clock};
 
@@ -42,12 +42,14 @@ impl Header<'_> {
     pub(crate) fn table(&self) -> Result<Table> {
         let (options, mut needs) = (self.options, Vec::new());
         let declared = self.annotations.declarations(self.record);
-        let has_tag_list = own_time_column(self.record) == Some(2) && self.record.get(1) == "tags";
+        let has_tag_list = own_time_column(self.record) == Some(2)
+            && self.record.get(1) == "tags"
+            && !options.is_tag("tags");
         let has_apostrophes = has_tag_list && self.text.has_byte_order_mark;
         let mut columns = Vec::new();
         for (index, declaration) in declared.iter().enumerate() {
             let name = declaration.name.as_str();
-            let name = if has_apostrophes { without_apostrophe(name) } else { name.into() };
+            let name = if has_apostrophes { spreadsheet::unescape(name) } else { name.into() };
             let role = if has_tag_list && index == 1 { Role::TagList } else { self.role(index, &declared)? };
             columns.push(Column { name: name.into_owned(), role, default: declaration.default.clone() });
         }
@@ -62,9 +64,13 @@ impl Header<'_> {
         self.check_names(&columns)?;
         let find = |role| columns.iter().position(|column| column.role == role);
         let value = columns.iter().position(|column| column.name == "_value");
+        let is_annotated =
+            declared[..self.record.len()].iter().any(|it| it.is_grouped || !it.data_type.is_empty());
+        let is_influx_1 = !is_annotated && (has_tag_list || own_time_column(self.record) == Some(1));
         Ok(Table {
             width_min: self.record.filled_len(),
             width: self.record.len(),
+            width_max: self.record.len().max(if is_influx_1 { 0 } else { self.first_row.len() }),
             measurement_column: find(Role::Measurement),
             measurement: self.measurement(find(Role::Measurement).is_some(), &mut needs)?,
             field_and_value: find(Role::FieldName).zip(value),
@@ -77,9 +83,8 @@ impl Header<'_> {
                 (None, Some((name, _))) if name != "Local" => Some(TimeZone::parse(name)?),
                 (zone, _) => zone.clone(),
             },
-            is_annotated: declared[..self.record.len()]
-                .iter()
-                .any(|it| it.is_grouped || !it.data_type.is_empty()),
+            is_annotated,
+            is_influx_1,
             has_apostrophes,
             is_padded: self.record.len() > 1 && self.record.cells().skip(1).all(|name| name.starts_with(' ')),
             preamble: self.annotations.preamble(self.record).into(),

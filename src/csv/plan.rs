@@ -22,8 +22,12 @@ pub struct Plan {
     pub(crate) time_columns: Vec<String>,
     /// The zone of the first time without an offset.
     pub(crate) zone: Option<String>,
+    /// How the first time with a negative offset is read.
+    pub(crate) offset: Option<String>,
     pub(crate) targets: Targets,
     pub(crate) turns: Turns,
+    /// The readings that no file of this kind can confirm.
+    pub warnings: Vec<String>,
 }
 
 impl Plan {
@@ -43,9 +47,11 @@ impl Plan {
         hash.digest()
     }
 
-    /// Returns the first lines of a rejects file.
+    /// Returns the first lines of a rejects file. It keeps the byte order mark, by which the console's
+    /// download is recognized.
     pub fn rejects_heading(&self) -> String {
-        format!("{REJECTS_HEADING}\nsep={}\n", char::from(self.dialect.separator))
+        let mark = if self.text.has_byte_order_mark { "\u{feff}" } else { "" };
+        format!("{mark}{REJECTS_HEADING}\nsep={}\n", char::from(self.dialect.separator))
     }
 
     /// Returns the flags with which the rejects at `path` are read as the whole file was. They state every

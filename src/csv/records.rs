@@ -30,6 +30,8 @@ pub(crate) struct Record {
     /// The unquoted cells with one byte between them, and the end of each.
     text: String,
     ends: Vec<usize>,
+    /// Whether each cell is in quotes. Empty if none is.
+    quoted: Vec<bool>,
     /// One-based physical lines.
     pub first_line: u64,
     pub last_line: u64,
@@ -46,6 +48,26 @@ impl Record {
     pub(crate) fn get(&self, index: usize) -> &str {
         let Some(&end) = self.ends.get(index) else { return "" };
         &self.text[index.checked_sub(1).map_or(0, |previous| self.ends[previous] + 1)..end]
+    }
+
+    pub(crate) fn is_quoted(&self, index: usize) -> bool {
+        self.quoted.get(index) == Some(&true)
+    }
+
+    /// Fills `quoted`. As for the parser, a quote that does not start its cell is text.
+    fn find_quoted_cells(&mut self, separator: u8) {
+        let (mut is_start, mut has_quotes, mut is_inside) = (true, false, false);
+        for byte in self.raw.bytes() {
+            if std::mem::take(&mut is_start) {
+                has_quotes = byte == b'"';
+                self.quoted.push(has_quotes);
+            }
+            if has_quotes && byte == b'"' {
+                is_inside = !is_inside;
+            } else if !is_inside {
+                (is_start, has_quotes) = (byte == separator, false);
+            }
+        }
     }
 
     pub(crate) fn cells(&self) -> impl Iterator<Item = &str> {
@@ -100,6 +122,8 @@ pub(crate) struct Records<'a> {
     pub text: Text,
     /// The record that [`next`](Self::next) has read.
     pub record: Record,
+    /// The number of columns of the current table, if its rows can start with `#` as a comment does.
+    pub width_of_text_rows: Option<usize>,
     line_number: u64,
     offset: u64,
     /// The current line, before decoding.
@@ -117,6 +141,7 @@ impl<'a> Records<'a> {
             parser: csv_core::ReaderBuilder::new().delimiter(dialect.separator).build(),
             text: Text::default(),
             record: Record::default(),
+            width_of_text_rows: None,
             line_number: 0,
             offset: 0,
             bytes: Vec::new(),
@@ -134,7 +159,10 @@ impl<'a> Records<'a> {
             }
             let line = self.record.raw.trim_end_matches(['\r', '\n']);
             self.text.is_rejects |= self.line_number == 1 && self.is_rejects_heading(line);
-            if self.line_number > self.dialect.skip && !line.is_empty() && !self.is_comment(line) {
+            if self.line_number > self.dialect.skip && !line.is_empty() && !self.is_comment(line)? {
+                if let Some(at) = comment_start(&self.record.raw).filter(|_| self.text.is_rejects) {
+                    self.record.raw.remove(at);
+                }
                 self.read_record()?;
                 if self.record.filled_len() > 0 {
                     return Ok(true);
@@ -148,16 +176,22 @@ impl<'a> Records<'a> {
         line.trim_end_matches(char::from(self.dialect.separator)).trim_matches('"') == REJECTS_HEADING
     }
 
-    fn is_comment(&self, line: &str) -> bool {
-        // A spreadsheet quotes the comments of a rejects file.
-        if self.text.is_rejects && (line.starts_with("\"# error: ") || line.starts_with("\"#? ")) {
-            return true;
+    fn is_comment(&self, line: &str) -> Result<bool> {
+        if let Some(at) = comment_start(line).filter(|_| self.text.is_rejects) {
+            return Ok(line[at..].starts_with('#'));
         }
-        if !line.starts_with('#') {
-            return declared_separator(line.as_bytes()).is_some();
+        if !self.dialect.is_annotated || !line.starts_with('#') || split_annotation(line).is_some() {
+            return Ok(declared_separator(line.as_bytes()).is_some());
         }
-        let is_of_rejects = line.starts_with("# error: ") || line.starts_with("#? ");
-        is_of_rejects || self.dialect.is_annotated && split_annotation(line).is_none()
+        let cells = line.split(char::from(self.dialect.separator));
+        let has_time = cells.clone().skip(1).any(|cell| cell.contains(|char: char| char.is_ascii_digit()));
+        if has_time && self.width_of_text_rows.is_some_and(|width| cells.count() >= width) {
+            return Err(Error::refusal(format!(
+                "line {} can be a comment or a row: remove it, or put its first cell in quotes",
+                self.line_number
+            )));
+        }
+        Ok(true)
     }
 
     /// Splits the line in `record.raw` into cells.
@@ -165,6 +199,7 @@ impl<'a> Records<'a> {
         self.record.first_line = self.line_number;
         self.record.text.clear();
         self.record.ends.clear();
+        self.record.quoted.clear();
         let raw = self.record.raw.as_bytes();
         if raw.len() <= CELLS_MAX && memchr::memchr(b'"', raw).is_none() {
             self.split_unquoted();
@@ -224,6 +259,7 @@ impl<'a> Records<'a> {
             record.text.push(self.dialect.separator.into());
         }
         record.text.pop();
+        record.find_quoted_cells(self.dialect.separator);
         Ok(())
     }
 
@@ -311,6 +347,23 @@ impl<'a> Records<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns a record as a rejects file has it: with one more apostrophe if it starts like a comment.
+pub fn escape_for_rejects(raw: &str) -> String {
+    let mut escaped = raw.to_owned();
+    if let Some(at) = comment_start(raw) {
+        escaped.insert(at, '\'');
+    }
+    escaped
+}
+
+/// Returns the start of a line's first cell if, after any apostrophes, that begins like a comment of a
+/// rejects file. A spreadsheet may have quoted it.
+fn comment_start(line: &str) -> Option<usize> {
+    let at = usize::from(line.starts_with('"'));
+    let text = line[at..].trim_start_matches('\'');
+    (text.starts_with("# error: ") || text.starts_with("#? ")).then_some(at)
 }
 
 /// Returns whether a line can be Western European text, in which letters outside ASCII are sparse.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
 use crate::cell::{Mismatch, check_key, check_measurement};
 use crate::error::{BadRow, excerpt};
@@ -43,6 +43,9 @@ pub(crate) struct Table {
     /// The number of cells in the header, without and with the blank ones at its end.
     pub width_min: usize,
     pub width: usize,
+    /// The number of cells with the blank ones that pad the rows. One more shows that a separator in a value
+    /// has shifted the cells after it, as a tab does in the shell's `csv`.
+    pub width_max: usize,
     /// The column with the measurement, and the `-measurement` that replaces it.
     pub measurement_column: Option<usize>,
     pub measurement: Option<String>,
@@ -55,6 +58,8 @@ pub(crate) struct Table {
     pub zone: Option<TimeZone>,
     /// True if annotations give types or groups, and so say which columns are tags.
     pub is_annotated: bool,
+    /// True for the layout of InfluxDB 1, which starts with `name,time` or `name,tags,time`.
+    pub is_influx_1: bool,
     /// True for the console's download, which puts an apostrophe before text that resembles a number.
     pub has_apostrophes: bool,
     /// True if a space follows each separator of the header. Text then starts after such spaces.
@@ -85,7 +90,21 @@ impl<'a> Row<'a> {
     pub(crate) fn text(self, column: usize) -> Cow<'a, str> {
         let cell = self.cell(column);
         let cell = if self.table.is_padded { cell.trim_start_matches(' ') } else { cell };
-        if self.table.has_apostrophes { without_apostrophe(cell) } else { cell.into() }
+        if self.table.has_apostrophes { spreadsheet::unescape(cell) } else { cell.into() }
+    }
+
+    /// Returns whether a blank cell is a string: it is in quotes, but the time is not. A program that quotes
+    /// even the time also writes a missing value as `""`.
+    pub(crate) fn is_blank_string(self, column: usize) -> bool {
+        self.record.is_quoted(column) && !self.record.is_quoted(self.table.time_columns[0])
+    }
+
+    /// Returns whether an empty cell that is read as a missing value is also how its file spells an empty
+    /// string.
+    pub(crate) fn may_hide_string(self, column: usize) -> bool {
+        self.record.is_quoted(column)
+            || self.table.is_influx_1 && !self.table.has_apostrophes
+            || self.table.field_and_value.is_some_and(|(_, value)| value == column)
     }
 
     pub(crate) fn measurement(self) -> Cow<'a, str> {
@@ -113,7 +132,9 @@ impl<'a> Row<'a> {
     /// Checks the number of cells, the measurement and the field name.
     pub(crate) fn check(self) -> Result<(), BadRow> {
         let (record, table) = (self.record, self.table);
-        if record.len() < table.width_min || record.len() > table.width && record.filled_len() > table.width {
+        if !(table.width_min..=table.width_max).contains(&record.len())
+            || record.len() > table.width && record.filled_len() > table.width
+        {
             let (line, count, width) = (record.first_line, record.len(), table.width);
             return Err(BadRow(format!(
                 "line {line}: the header has {width} cells, but the row has {count}"
@@ -165,30 +186,4 @@ impl<T: Copy> TimeCache<T> {
             }
         }
     }
-}
-
-/// Removes the apostrophes that keep a spreadsheet from reading text as a formula or a number.
-///
-/// This is the inverse of the server's `escape_for_spreadsheet`, and must change with it. The server does not
-/// escape apostrophes, so text that had its own in such a place, as `'=1` does, loses it.
-pub(crate) fn without_apostrophe(cell: &str) -> Cow<'_, str> {
-    if !cell.contains('\'') {
-        return cell.into();
-    }
-    let is_protected = |text: &&str| text.starts_with(['\t', '\r']) || looks_numeric(text);
-    let text = cell.strip_prefix('\'').filter(is_protected).unwrap_or(cell);
-    let parts = text.split_inclusive([';', '\t', '\r', '\n']);
-    parts.map(|part| part.strip_prefix('\'').filter(|rest| is_formula(rest)).unwrap_or(part)).collect()
-}
-
-fn is_formula(text: &str) -> bool {
-    text.trim_start_matches([' ', '"']).starts_with(['=', '+', '-', '@'])
-}
-
-/// Returns whether a spreadsheet could read `text` as a number, date or time. It leaves IPv4 addresses alone.
-fn looks_numeric(text: &str) -> bool {
-    let has_only_digits_and =
-        |marks: &[u8]| text.bytes().all(|byte| byte.is_ascii_digit() || marks.contains(&byte));
-    let is_address = text.split('.').count() == 4 && has_only_digits_and(b".");
-    !is_address && text.bytes().any(|byte| byte.is_ascii_digit()) && has_only_digits_and(b" .,:/-+%eE")
 }

@@ -5,10 +5,9 @@ use chrono::{DateTime, NaiveDateTime};
 use proptest::prelude::*;
 use tidemark_line_protocol::Precision;
 use tidemark_line_protocol::format::put_string;
-use tidemark_model::FieldType;
+use tidemark_model::{FieldType, spreadsheet};
 
-use crate::records::{Dialect, REJECTS_HEADING, Records};
-use crate::row::without_apostrophe;
+use crate::records::{Dialect, REJECTS_HEADING, Records, escape_for_rejects};
 use crate::{Converter, Error, Flags, Options, Outcome, Plan, Schema, duplicates};
 
 /// Parses flags whose values have no ` -`. `''` is an empty value.
@@ -92,6 +91,14 @@ fn refused(text: &str, flags: &str, expected: &[&str]) {
 
 fn mapping(text: &str, flags: &str) -> String {
     plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().mapping().join("\n")
+}
+
+/// Checks that the file is accepted with one warning for each expected text.
+#[track_caller]
+fn warned(text: &str, flags: &str, expected: &[&str]) {
+    let warnings = plan(text.replace('@', "2024-01-25T00:00:00Z").as_bytes(), flags).unwrap().warnings;
+    let matches = expected.iter().all(|part| warnings.iter().any(|it| it.contains(part)));
+    assert!(matches && warnings.len() == expected.len(), "{warnings:#?} is not {expected:#?}");
 }
 
 #[test]
@@ -255,6 +262,20 @@ fn types_come_from_flags_the_server_or_all_cells() {
 }
 
 #[test]
+fn quoted_empty_cell_is_an_empty_string() {
+    let flat = "name,t,time,s,u,v\nm,a,@,\"\",\" \",\nm,b,@,\"x,\"\"\",,1\nm,c,@,,\"\",2\n";
+    check(flat, "", &[r#"m,t=a s="",u=" " @"#, r#"m,t=b s="x,\"",v=1 @"#, r#"m,t=c u="",v=2 @"#]);
+    warned(flat, "", &[]);
+    check("time,id,n,s\n@,\"\",\"\",\"\"", "-m old", &["old s=\"\" @"]);
+    refused("name,t,time,s\nm,a,@,\"\"\nm,b,@,42", "", &["-types s=string"]);
+    let all_quoted = "time,n,s,v\n\"@\",\"1\",\"\",\"\"";
+    check(all_quoted, "-m old", &["old n=1i @"]);
+    warned(all_quoted, "-m old", &["\"s\" in line 2"]);
+    warned("name,tags,time,n,s\nold,id=1,@,1,", "", &["\"s\" in line 2"]);
+    warned("\u{feff}name,tags,time,n,s\nold,id=1,@,1,", "", &[]);
+}
+
+#[test]
 fn decimal_mark_is_never_guessed() {
     check("time;a;b\n@;1.234,5;1.234", "-m m -decimal-comma", &["m a=1234.5,b=1234 @"]);
     check("time;a;b\n@;1,234.5;1.234", "-m m -decimal-point", &["m a=1234.5,b=1.234 @"]);
@@ -290,6 +311,22 @@ fn interval_is_not_read_as_an_offset() {
     let declared = "#datatype measurement,double,dateTime:RFC3339\nm,v,t\nm,1,1850-01-01T00:00:00-04:56";
     check(declared, "", &["m v=1 1850-01-01T04:56:00"]);
     assert!(mapping("time,v\n@,1", flags).contains("-zone has no effect"));
+}
+
+#[test]
+fn column_of_night_shifts_is_not_read_as_offsets() {
+    let file = |times: &str| {
+        let rows = times.split(';').enumerate().map(|(at, time)| format!("2024-01-0{}{time},1\n", at + 1));
+        format!("time,v\n{}", String::from_iter(rows))
+    };
+    for times in [" 22:00-06:00", "T22:00-06:00;T23:00-05:00", "T08:00:00-09:00;T09:00:00-10:00"] {
+        refused(&file(times), "-m m", &["may be an interval"]);
+        assert!(mapping(&file(times), "-m m -time-format %Y-%m-%d%z").contains("Offset from UTC"));
+    }
+    let reading = "Offset from UTC: \"2024-01-01T22:00-06:00\" in line 2 is 2024-01-02T04:00:00Z";
+    assert!(mapping(&file("T22:00-06:00;T22:00-06:00"), "-m m").contains(reading));
+    let zones = ["m v=1 2024-01-01T15:00:00", "m v=1 2024-01-02T18:00:00"];
+    check(&file("T10:00:00-05:00;T10:00:00-08:00"), "-m m", &zones);
 }
 
 #[test]
@@ -332,10 +369,54 @@ fn file_without_rows_needs_a_header() {
 
 #[test]
 fn tag_values_are_neither_split_nor_padded() {
-    check("name,tags,time,v\nm,\"host=c,d=e\",@,1", "", &["line 2, column \"tags\""]);
     check("name,tags,time,v\nm,\"a=1,a1=2\",@,1\nm,\"a1=2,a=1\",@,1", "", &["m,a=1,a1=2 ", "m,a1=2,a=1 "]);
     check("time, room, v\n@, a, 77", "-m m -tags room", &["m,room=a v=77 @"]);
     check("time,room,v\n@, a,77", "-m m -tags room", &["m,room=\\ a v=77 @"]);
+}
+
+#[test]
+fn tag_list_is_split_only_if_nothing_contradicts_that() {
+    let rows = |lists: &[&str], between: &str| {
+        let rows = Vec::from_iter(lists.iter().map(|list| format!("m,\"{list}\",@,1\n")));
+        format!("name,tags,time,v\n{}", rows.join(between))
+    };
+    let (shell, server) = (|lists| rows(lists, "name,tags,time,v\n"), |lists| rows(lists, ""));
+    refused(&shell(&["host=a", "host=a,x=c"]), "", &["different keys"]);
+    refused(&server(&["host=a b", "host=a,x=c"]), "", &["different keys"]);
+    refused(&shell(&["host=c,d=e"]), "", &["-format flatcsv"]);
+    refused(&shell(&["a=1,a=2"]), "", &["repeated keys"]);
+    refused(&shell(&[r"a=x\,y z"]), "", &["backslash"]);
+    check(&shell(&["a=1,b=", "a=2,3,b=4"]), "", &["m,a=1 v", r"m,a=2\,3,b=4 v"]);
+    warned(&shell(&["a=1,b=", "a=2,3,b=4"]), "", &["-format flatcsv"]);
+    warned(&shell(&["a=1", "a=2,3"]), "", &[]);
+    let sparse = server(&[r"a=x\,b\=c\ d", "a=x,b=c"]);
+    check(&sparse, "", &[r"m,a=x\,b\=c\ d v", "m,a=x,b=c v"]);
+    warned(&sparse, "", &[]);
+    let rejects = format!("{REJECTS_HEADING}\n{}", rows(&["a=x", "a=x,b=c"], "# error: why\n"));
+    check(&rejects, "", &["m,a=x v", "m,a=x,b=c v"]);
+    check(&server(&["a=b"]), "-tags tags", &[r"m,tags=a\=b v"]);
+}
+
+#[test]
+fn fields_that_may_be_tags_are_named() {
+    for text in
+        ["name,time,id,v\nm,@,7,1", "name,tags,time,id,v\nm,,@,7,1", "name,tags,time,id,v\nm,a=1,@,x,1"]
+    {
+        warned(text, "", &["(\"id\", \"v\")"]);
+        warned(text, "-tags id", &[]);
+        warned(text, "-tags ''", &[]);
+    }
+    warned("name,time,v\nm,@,1", "", &[]);
+    warned("name,time,id,n\nold,@,7,1", "", &[]);
+    warned("name,host,time,id,v\nm,a,@,7,1", "", &[]);
+    warned("\u{feff}name,tags,time,id,v\nm,,@,7,1", "", &[]);
+}
+
+#[test]
+fn shifted_cells_are_not_taken_for_padding() {
+    check("name,tags,time,s,u\nm,a=1,@,tab,here,", "", &["line 2: the header has 5 cells"]);
+    check("time,a,b\n@,1,\n@,1,5,", "-m m", &["m a=1 @", "line 3: the header has 3 cells"]);
+    check("time,a\n@,1,\n@,1,", "-m m", &["m a=1 @", "m a=1 @"]);
 }
 
 #[test]
@@ -347,9 +428,23 @@ fn rejects_can_be_saved_by_a_spreadsheet() {
 }
 
 #[test]
-fn quoted_cell_is_no_comment_in_other_files() {
-    let text = "s,time,v\n\"# error: disk, full\",@,1";
-    check(text, "-m m -types s=string", &["m s=\"# error: disk, full\",v=1 @"]);
+fn row_that_starts_like_a_comment_of_rejects_is_kept() {
+    for cell in ["# error: disk", "#? x", "\"# error: disk, full\"", "'#? x"] {
+        let (row, point) = (format!("{cell},@,1"), format!("m s=\"{}\",v=1 @", cell.trim_matches('"')));
+        check(&format!("s,time,v\n{row}"), "-m m -tags ''", &[&point]);
+        let rejects = format!("{REJECTS_HEADING}\ns,time,v\n# error: why\n#? a,@,2\n");
+        check(&(rejects + &escape_for_rejects(&row)), "-m m -tags ''", &[&point]);
+    }
+    check("time,v\n@,1\n# error: timeout\n", "-m m", &["m v=1 @", "line 3"]);
+}
+
+#[test]
+fn annotated_row_is_not_taken_for_a_comment() {
+    let table = "#datatype tag,double,dateTime\nchannel,v,t\n";
+    refused(&format!("{table}#general,1,@"), "-m m", &["line 3 can be a comment or a row"]);
+    refused(&format!("{table}a,1,@\n#group-b,1,@"), "-m m", &["no table follows"]);
+    check(&format!("{table}# day 1,,\n\"#general\",1,@"), "-m m", &["m,channel=#general v=1 @"]);
+    check("#datatype measurement,double,dateTime\nm,v,t\n#m,1,@\nm,2,@", "", &["m v=2 @"]);
 }
 
 #[test]
@@ -362,14 +457,14 @@ fn rows_that_would_lose_values_are_refused() {
 
 #[test]
 fn own_csv_needs_no_flags() {
-    let text = "name,tags,time,v,s\nm,\"a=x\\,y\\ z,b=p,q,c=\",1706140800000000000,1,t\n\
+    let text = "name,tags,time,v,s\nm,\"a=x,y z,b=p,q,c=\",1706140800000000000,1,t\n\
                 name,time,w\nn,1706140800000000000,2";
     check(text, "", &[r#"m,a=x\,y\ z,b=p\,q v=1,s="t" @"#, "n w=2 @"]);
     check("name,host,time,v,s\nm,a,@,1,t", "", &["m,host=a v=1,s=\"t\" @"]);
     check("\u{feff}name,tags,time,s,name\nm,a=1,@,'007,'x", "", &["m,a=1 s=\"007\",name=\"'x\" @"]);
     check("name,time,v\na,@,1\nb,@,2", "-m m -tags name", &["m,name=a v=1 @", "m,name=b v=2 @"]);
     check("name,time,v\na,@,1\n#b,@,1", "", &["a v=1 @", "line 3, column \"name\""]);
-    check("name,tags,time,v\nm,\"a=1,a=2\",@,1", "", &["line 2, column \"tags\""]);
+    check("name,tags,time,a,v\nm,a=1,@,2,1", "-tags a", &["line 2, column \"tags\""]);
     refused("name,time,v\na,@,1\nb,@,2", "-m m", &["-tags name"]);
     refused("name,temp,time\na,20,@", "", &["-tags temp"]);
     refused("name,tags,time,host,v\nm,,@,a,1", "", &["-tags host"]);
@@ -387,14 +482,20 @@ fn only_apostrophes_that_the_server_adds_are_removed() {
         ("'\r'=1", "\r=1"),
         ("a;'=1\t'+2\r\n' -3;b", "a;=1\t+2\r\n -3;b"),
         ("'=1;'=2", "=1;=2"),
+        ("''=1;'''@x", "'=1;''@x"),
+        ("''007", "'007"),
     ] {
-        assert_eq!(without_apostrophe(escaped), text);
+        assert_eq!(spreadsheet::escape(text.as_bytes()), escaped.as_bytes());
+        assert_eq!(spreadsheet::unescape(escaped), text);
     }
-    for text in ["", "'", "'x", "''=1", "'10.0.0.1", "'1;2", "a;'007", "a;'\tx", "a,'=1", "' ;x", "'\nx"] {
-        assert_eq!(without_apostrophe(text), text);
+    for text in ["", "'", "'x", "''x", "'10.0.0.1", "'1;2", "a;'007", "a;'\tx", "a,'=1", "' ;x", "'\nx"] {
+        assert_eq!(spreadsheet::escape(text.as_bytes()), text.as_bytes());
+        assert_eq!(spreadsheet::unescape(text), text);
     }
     let download = "\u{feff}name,tags,time,s;'-t\nm;'+n,a=b;'-c,@,x;'=1";
     check(download, "", &["m;+n,a=b;-c s;-t=\"x;=1\" @"]);
+    let heading = plan("\u{feff}name,tags,time,s\n".as_bytes(), "").unwrap().rejects_heading();
+    check(&format!("{heading}name,tags,time,s\nm,a=1,@,'007"), "", &["m,a=1 s=\"007\" @"]);
 }
 
 #[test]
@@ -524,6 +625,18 @@ fn samples_give_the_same_points_however_they_are_saved() {
 }
 
 proptest! {
+    #[test]
+    fn any_string_survives_the_consoles_download(text in "('{1,2}|[=+@ ;,.\"\t\r\n1eü-]){1,8}") {
+        let escaped = String::from_utf8(spreadsheet::escape(text.as_bytes()).into_owned()).unwrap();
+        prop_assert_eq!(spreadsheet::unescape(&escaped), text.as_str());
+        let cell = escaped.replace('"', "\"\"");
+        let file = format!("\u{feff}name,tags,time,s\nold,,1706140800,\"{cell}\"\n");
+        let mut line = b"old s=".to_vec();
+        put_string(&mut line, text.as_bytes());
+        let expected = format!("{} 2024-01-25T00:00:00", String::from_utf8(line).unwrap());
+        prop_assert_eq!(import(file.as_bytes(), ""), Ok(vec![expected]));
+    }
+
     #[test]
     fn values_survive_any_dialect(
         values in prop::collection::vec(

@@ -3,6 +3,8 @@
 //! A new field is a float if all its cells are numbers, a boolean if all are booleans, and a string if none
 //! is a number. Anything else needs `-types`, so that a type never depends on how many cells agree.
 
+use std::collections::BTreeSet;
+
 use tidemark_model::FieldType;
 
 use crate::cell::Shape::{self, *};
@@ -94,6 +96,37 @@ fn check_tags(targets: &[Target], options: &Options) -> Option<String> {
             list_flag("tags", names)
         )
     })
+}
+
+/// Names the new fields that may have been tags. With `has_apostrophes`, a tag does not look like a number.
+pub(crate) fn warn_of_tags(targets: &[Target], options: &Options, has_apostrophes: bool) -> Option<String> {
+    /// Enough to recognize the table.
+    const NAMES_MAX: usize = 5;
+    let is_unclear = |target: &&Target| {
+        let has_numbers = !has_apostrophes && target.example(&NUMBERS).is_some();
+        target.may_be_tag
+            && target.origin == Origin::Cells
+            && (has_numbers || target.example(&[Text, Boolean]).is_some())
+    };
+    let names = BTreeSet::from_iter(targets.iter().filter(is_unclear).map(|target| &target.name));
+    (options.tags.is_none() && !names.is_empty()).then(|| {
+        format!(
+            "the columns after the time become fields ({}{}), but without GROUP BY * some may be tags: list \
+             those with -tags, or add -tags '' for none",
+            Vec::from_iter(names.iter().take(NAMES_MAX).map(|name| excerpt(name))).join(", "),
+            if names.len() > NAMES_MAX { ", …" } else { "" }
+        )
+    })
+}
+
+pub(crate) fn warn_of_empty_cells(targets: &[Target]) -> Option<String> {
+    let mut strings = targets.iter().filter(|target| target.role == Role::Field(Some(FieldType::String)));
+    let (name, cell) = strings.find_map(|it| Some((excerpt(&it.name), it.example(&[Empty])?)))?;
+    Some(format!(
+        "empty cells are skipped, as that of {name} in line {}, but a file like this may also mean an empty \
+         string by them; -format flatcsv tells the two apart",
+        cell.line
+    ))
 }
 
 /// Any column can contradict a decimal mark, but only its own cells confirm one: `1.5` may be a version.
