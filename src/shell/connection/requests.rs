@@ -15,7 +15,7 @@ use super::decoder::MESSAGE_PACK;
 use super::endpoint::Endpoint;
 use super::error::{RequestError, connection_failure, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
-use super::response_stream::ResponseStream;
+use super::response_stream::{ResponseStream, STORED_TYPES_HEADER};
 use super::rows::{RowVisitor, read_rows};
 use crate::error::{Error, Result};
 use crate::failover;
@@ -27,9 +27,6 @@ pub(crate) const VERSION_HEADER: &str = "x-influxdb-version";
 
 const OCTET_STREAM: &str = "application/octet-stream";
 const FORM: &str = "application/x-www-form-urlencoded";
-
-/// Confirms `stored_types=true`.
-const STORED_TYPES_HEADER: &str = "x-tidemark-stored-types";
 
 /// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
 const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;

@@ -13,6 +13,9 @@ use super::typed::read_document;
 use crate::interrupt::Interrupt;
 use crate::response::QueryResponse;
 
+/// Confirms `stored_types=true`.
+pub(super) const STORED_TYPES_HEADER: &str = "x-tidemark-stored-types";
+
 /// No server disconnects a client for a shorter pause.
 const RISKY_PAUSE: Duration = Duration::from_secs(3);
 
@@ -20,6 +23,7 @@ const RISKY_PAUSE: Duration = Duration::from_secs(3);
 /// makes the server cancel the query.
 pub(crate) struct ResponseStream {
     status: u16,
+    pub has_stored_types: bool,
     documents: Documents,
     is_query_response: bool,
     is_chunked: bool,
@@ -67,6 +71,7 @@ impl ResponseStream {
         interrupt: Interrupt,
     ) -> Self {
         let status = response.status().as_u16();
+        let has_stored_types = response.headers().contains_key(STORED_TYPES_HEADER);
         let statements = parse_query(query, &Parameters::new()).map(|it| it.statements).unwrap_or_default();
         let content_type = response.headers().get("content-type").and_then(|value| value.to_str().ok());
         let (documents, is_query_response) = match content_type.unwrap_or("json") {
@@ -80,6 +85,7 @@ impl ResponseStream {
         };
         Self {
             status,
+            has_stored_types,
             documents,
             is_query_response,
             is_chunked,

@@ -17,6 +17,9 @@ pub(crate) trait RowVisitor {
     /// Is called first, with whether the server has confirmed `stored_types=true`.
     fn begin(&mut self, _has_stored_types: bool) {}
 
+    /// Receives the column names of the next series.
+    fn columns(&mut self, _names: Vec<Vec<u8>>) {}
+
     /// Starts a series, or a further chunk of one.
     fn series(&mut self, name: &[u8], tags: &Tags) -> Result;
 
@@ -117,6 +120,10 @@ impl<V: RowVisitor> Response<'_, V> {
                 b"name" => name = input.bytes()?.to_vec(),
                 b"tags" => input
                     .map(|input, key| input.bytes().map(|value| tags.push((key.to_vec(), value.to_vec()))))?,
+                b"columns" => {
+                    let names = (0..input.array()?).map(|_| input.bytes().map(<[u8]>::to_vec));
+                    self.visitor.columns(names.collect::<Result<_, _>>()?);
+                }
                 b"values" => {
                     has_values = true;
                     self.visitor.series(&name, &tags)?;

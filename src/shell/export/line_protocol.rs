@@ -1,15 +1,16 @@
 //! Exports in the format that `-import` and `influx -import` read: DDL statements for the databases and
 //! retention policies, followed by line protocol.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 
 use chrono::DateTime;
 use tidemark_cli::errln;
 use tidemark_influxql::quote_ident;
 
+use super::line_checks::{find_invalid_keys, find_invalid_values, has_replacement, hidden_types, type_probe};
 use super::line_output::{LineOutput, write_error};
 use super::options::{Format, Options};
 use super::pieces::{Piece, TimesSeen, read_in_pieces};
@@ -116,20 +117,20 @@ fn export_policy(
     let quoted = quote_ident(&database.name);
     for name in BTreeSet::from_iter(&database.measurements) {
         let from = database.source(policy, name);
-        let mut measurement = Measurement { database: &quoted, from: &from, fields: FieldTypes::new() };
+        let mut measurement =
+            Measurement { database: &quoted, from: &from, fields: FieldTypes::new(), has_replacement: false };
         measurement.fetch_fields(server)?;
         // A query returns one type per field. If a field has several, query each shard group separately,
-        // because it has only one type within a shard group. The server warns if that is not so.
-        let ranges = match measurement.fields.values().any(|types| types.len() > 1) {
-            true => shard_groups(server, database, policy, time)?,
-            false => vec![time.clone()],
+        // because only a failure leaves two types within a shard group.
+        let groups = match measurement.fields.values().any(|types| types.len() > 1) {
+            true => shard_groups(server, database, policy)?,
+            false => Vec::new(),
         };
-        for range in ranges {
-            let list_tags = |sample: &mut TagSample<'_>| server.sample_tags(&quoted, &from, sample);
-            read_in_pieces(Piece::new(range, CHUNK_ROWS), out, list_tags, |piece, out, seen| {
-                measurement.export_rows(server, piece, out, seen)
-            })?;
+        let mut problems = BTreeSet::new();
+        for (range, is_overlap) in cut(time, &groups) {
+            measurement.export_range(server, range, is_overlap, out, &mut problems)?;
         }
+        report.problems.extend(problems.iter().map(|problem| format!("{from}: {problem}")));
         if !measurement.fields.is_empty() {
             report.add(database, name, out.take_point_count());
         }
@@ -137,35 +138,38 @@ fn export_policy(
     Ok(())
 }
 
-/// Cuts `time` at the start of each shard group of a retention policy.
-fn shard_groups(
-    server: &Server<'_>,
-    database: &Database,
-    policy: &Policy,
-    time: &RangeInclusive<i64>,
-) -> Result<Vec<RangeInclusive<i64>>> {
+/// Returns the time range of each shard group of a retention policy.
+fn shard_groups(server: &Server<'_>, database: &Database, policy: &Policy) -> Result<Vec<Range<i64>>> {
     let groups = server.rows("SHOW SHARD GROUPS").map_err(|error| {
         error.context("exporting a field that has more than one type requires admin privileges")
     })?;
-    let mut starts = BTreeSet::new();
-    for row in groups.iter().filter(|row| row.text(1) == database.name && row.text(2) == policy.name) {
-        let text = row.text(3);
-        let start = DateTime::parse_from_rfc3339(&text)
+    let parse = |text: String| -> Result<i64> {
+        let time = DateTime::parse_from_rfc3339(&text)
             .map_err(|_| Error::from(format!("SHOW SHARD GROUPS returned an invalid time: {text}")))?;
-        // The first group may start before the range of `i64`.
-        starts.extend(start.timestamp_nanos_opt());
-    }
-    Ok(cut(time, &starts))
+        // The first and the last group may reach beyond the range of `i64`.
+        Ok(time.timestamp_nanos_opt().unwrap_or(if time.timestamp() < 0 { i64::MIN } else { i64::MAX }))
+    };
+    let groups = groups.iter().filter(|row| row.text(1) == database.name && row.text(2) == policy.name);
+    groups.map(|row| Ok(parse(row.text(3))?..parse(row.text(4))?)).collect()
 }
 
-/// Returns consecutive ranges that cover all of `time`, so that no point depends on the listing of groups.
-fn cut(time: &RangeInclusive<i64>, starts: &BTreeSet<i64>) -> Vec<RangeInclusive<i64>> {
-    let (mut ranges, mut first) = (Vec::new(), *time.start());
-    for &start in starts.iter().filter(|start| *start > time.start() && *start <= time.end()) {
-        ranges.push(first..=start - 1);
-        first = start;
+/// Cuts `time` at the bounds of shard groups, and returns each range with whether several groups have it.
+/// InfluxDB's groups overlap after a change of their duration. The ranges cover all of `time`, so that no
+/// point depends on the listing of groups.
+fn cut(time: &RangeInclusive<i64>, groups: &[Range<i64>]) -> Vec<(RangeInclusive<i64>, bool)> {
+    let mut changes = BTreeMap::<i64, i64>::new();
+    for (bound, change) in groups.iter().flat_map(|group| [(group.start, 1), (group.end, -1)]) {
+        *changes.entry(bound).or_default() += change;
     }
-    ranges.push(first..=*time.end());
+    let (mut ranges, mut first, mut count) = (Vec::new(), *time.start(), 0);
+    for (&bound, change) in changes.range(..=time.end()) {
+        if bound > first {
+            ranges.push((first..=bound - 1, count > 1));
+            first = bound;
+        }
+        count += change;
+    }
+    ranges.push((first..=*time.end(), count > 1));
     ranges
 }
 
@@ -179,13 +183,71 @@ struct Measurement<'a> {
     /// The fully qualified name, quoted for InfluxQL.
     from: &'a str,
     fields: FieldTypes,
+    /// True if a key or a value has had U+FFFD since the last check.
+    has_replacement: bool,
 }
 
 impl Measurement<'_> {
     fn fetch_fields(&mut self, server: &Server<'_>) -> Result {
         self.fields.clear();
         for row in server.rows(&format!("SHOW FIELD KEYS ON {} FROM {}", self.database, self.from))? {
+            self.has_replacement |= row.text(0).contains(char::REPLACEMENT_CHARACTER);
             self.fields.entry(row.text(0)).or_default().push(row.text(1));
+        }
+        Ok(())
+    }
+
+    /// Writes the rows of a time range, and adds a problem for each tag or field that is not exact.
+    fn export_range(
+        &mut self,
+        server: &Server<'_>,
+        range: RangeInclusive<i64>,
+        is_overlap: bool,
+        out: &mut LineOutput,
+        problems: &mut BTreeSet<String>,
+    ) -> Result {
+        let (database, from) = (self.database, self.from);
+        let list_tags = |sample: &mut TagSample<'_>| server.sample_tags(database, from, sample);
+        let whole = Piece::new(range, CHUNK_ROWS);
+        read_in_pieces(whole.clone(), out, list_tags, |piece, out, seen| {
+            self.export_rows(server, piece, out, seen)
+        })?;
+        if std::mem::take(&mut self.has_replacement) {
+            find_invalid_keys(server, database, from, problems)?;
+            read_in_pieces(whole.clone(), &mut (), list_tags, |piece, (), seen| {
+                find_invalid_values(server, &self.select(piece), piece, seen, problems)
+            })
+            .map_err(|error| error.context(format!("failed to check {from} for invalid UTF-8")))?;
+        }
+        if !server.warns_of_hidden_types() {
+            read_in_pieces(whole, &mut (), list_tags, |piece, (), _| {
+                self.find_hidden_types(server, piece, is_overlap, problems)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn select(&self, piece: &Piece) -> String {
+        format!("SELECT *::field FROM {}{} GROUP BY *", self.from, piece.condition())
+    }
+
+    fn find_hidden_types(
+        &self,
+        server: &Server<'_>,
+        piece: &Piece,
+        is_overlap: bool,
+        problems: &mut BTreeSet<String>,
+    ) -> Result {
+        for (field, types) in self.fields.iter().filter(|(_, types)| types.len() > 1) {
+            let Some(planned) = self.planned_type(server, field, &piece.condition())? else { continue };
+            for hidden in hidden_types(&planned, types) {
+                if !server.rows(&type_probe(self.from, field, hidden, piece, is_overlap))?.is_empty() {
+                    problems.insert(format!(
+                        "this server cannot separate the {hidden} values of the field {field} from its \
+                         {planned} values, so they may be converted or left out; use a backup to copy them"
+                    ));
+                }
+            }
         }
         Ok(())
     }
@@ -199,8 +261,8 @@ impl Measurement<'_> {
         seen: &mut TimesSeen,
     ) -> Result {
         let (condition, mut schema, mut line) = (piece.condition(), None, Vec::new());
-        let statement = format!("SELECT *::field FROM {}{condition} GROUP BY *", self.from);
-        server.stream(&statement, piece.chunk_rows, |series| {
+        server.stream(&self.select(piece), piece.chunk_rows, |series| {
+            self.has_replacement |= has_replacement(&series);
             // All series of a result have the same columns, of which the first is the time.
             let fields = series.columns.get(1..).unwrap_or_default();
             let schema = match &mut schema {
@@ -262,7 +324,9 @@ mod tests {
 
     #[test]
     fn ranges_of_shard_groups_cover_the_selected_time() {
-        assert_eq!(cut(&(0..=9), &[].into()), [0..=9]);
-        assert_eq!(cut(&(0..=9), &[-5, 0, 4, 9, 10].into()), [0..=3, 4..=8, 9..=9]);
+        assert_eq!(cut(&(0..=9), &[]), [(0..=9, false)]);
+        assert_eq!(cut(&(0..=9), &[-5..0, 0..4, 9..10]), [(0..=3, false), (4..=8, false), (9..=9, false)]);
+        assert_eq!(cut(&(0..=9), &[2..4, -5..20]), [(0..=1, false), (2..=3, true), (4..=9, false)]);
+        assert_eq!(cut(&(3..=3), &[2..4, -5..20]), [(3..=3, true)]);
     }
 }

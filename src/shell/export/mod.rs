@@ -4,6 +4,7 @@
 //! The export succeeds only if every query returned a complete result. An error stops it. After a warning,
 //! such as one about a stale replica, it continues and is reported as incomplete.
 
+mod line_checks;
 mod line_output;
 mod line_protocol;
 mod options;

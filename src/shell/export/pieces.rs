@@ -45,6 +45,17 @@ pub(super) trait Destination {
     fn discard(&mut self) -> Result;
 }
 
+/// The destination of queries that write no rows.
+impl Destination for () {
+    fn keep(&mut self) -> Result {
+        Ok(())
+    }
+
+    fn discard(&mut self) -> Result {
+        Ok(())
+    }
+}
+
 /// The earliest and the latest time that a query has delivered.
 #[derive(Debug, Default)]
 pub(super) struct TimesSeen(Option<(i64, i64)>);

@@ -1,6 +1,6 @@
 //! Runs the queries of an export, and lists what there is to export.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use serde_json::Value;
@@ -19,6 +19,7 @@ const LISTING_CHUNK_ROWS: u64 = 10_000;
 pub(super) struct Server<'a> {
     connection: &'a Connection,
     warnings: RefCell<BTreeSet<String>>,
+    lacks_stored_types: Cell<bool>,
 }
 
 pub(super) struct Database {
@@ -54,7 +55,13 @@ impl Row {
 
 impl<'a> Server<'a> {
     pub(super) fn new(connection: &'a Connection) -> Self {
-        Self { connection, warnings: RefCell::default() }
+        Self { connection, warnings: RefCell::default(), lacks_stored_types: Cell::new(false) }
+    }
+
+    /// Returns whether every result of [`stream`](Self::stream) came from a node that warns if it converts or
+    /// skips the values of a field with several types.
+    pub(super) fn warns_of_hidden_types(&self) -> bool {
+        !self.lacks_stored_types.get()
     }
 
     /// Returns the distinct warnings since the last call.
@@ -124,6 +131,9 @@ impl<'a> Server<'a> {
         let failed = |failure| request_error(failure).context(statement);
         let responses = self.connection.query(&request).map_err(failed)?;
         let (status, mut is_complete) = (responses.status(), false);
+        if status == 200 && !responses.has_stored_types {
+            self.lacks_stored_types.set(true);
+        }
         for response in responses {
             let response = response.map_err(failed)?;
             if let Some(error) = response.first_error() {
@@ -200,6 +210,16 @@ pub(super) fn is_selectable(name: &str) -> bool {
     !name.contains(['\0', '\r'])
 }
 
+/// Describes a tag or a field whose key no identifier can hold.
+pub(super) fn unreadable_key(kind: &str, key: &[u8]) -> String {
+    format!("no query can name the {kind} {}; use a backup to copy it", key.escape_ascii())
+}
+
+/// Replaces each byte that is not valid UTF-8 with `\xNN`, which keeps distinct values apart.
+pub(super) fn escape_invalid(bytes: &[u8]) -> String {
+    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
+}
+
 fn request_error(failure: RequestError) -> Error {
     match failure {
         RequestError::Rejected { status, .. } => with_status(failure.into(), status),
@@ -211,4 +231,14 @@ fn request_error(failure: RequestError) -> Error {
 /// Marks an error as temporary if the status of its response says so.
 fn with_status(error: Error, status: u16) -> Error {
     if matches!(status, 429 | 502..=504) { Error::new(ErrorKind::Busy, error) } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_bytes_are_escaped() {
+        assert_eq!(escape_invalid(b"\xe4 \xc3\xa4\n\xf6\xff"), "\\xe4 ä\n\\xf6\\xff");
+    }
 }

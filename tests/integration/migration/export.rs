@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
+use super::export_parquet::proxy;
 use crate::support::Node;
 use crate::tools::shell::{import, shell};
 
@@ -31,6 +32,8 @@ fn fields_keep_their_type_in_every_policy() {
     assert_eq!(points(&run.out), [&default[..], &year].concat(), "{}", run.err);
     assert_eq!(run.err, "Exported 7 points in 4 measurements, 2 retention policies and 1 databases\n");
     assert_eq!(run.status, 0);
+    let older = shell(&node, &["-export", "-database", "d", "-port", &proxy(&node, |_| None)]);
+    assert_eq!((older.status, older.out), (0, run.out), "{}", older.err);
 
     let run = shell(&node, &["-format", "line", "-execute", "SELECT * FROM d.year.meter"]);
     assert_eq!(run.out, format!("{}\n", year[0]));
@@ -43,6 +46,25 @@ fn measurement_that_cannot_be_queried_fails_the_export() {
     assert_eq!(node.client().request("POST", "/write?db=d", &[], b"caf\xe9 v=1 1").status, 204);
     let run = shell(&node, &["-export", "-database", "d"]);
     assert!(run.status == 1 && run.err.contains("MISSING: d: "), "{}{}", run.out, run.err);
+}
+
+#[test]
+fn invalid_utf8_is_reported_but_a_stored_replacement_character_is_not() {
+    let exact = "exact,k\u{fffd}=\u{fffd} s\u{fffd}=\"\u{fffd}\" 1";
+    let invalid = b"\na,room=\xe4 v=1 1\nb r=\"\",s=\"\xe4\" 1\nc,\xe4=x v=1 1\nd \xf6=1 1";
+    let node = node_with_lines("", &[exact.as_bytes(), invalid].concat());
+    let run = shell(&node, &["-export", "-measurement", "exact"]);
+    assert_eq!((run.status, points(&run.out)), (0, vec![exact]), "{}", run.err);
+    let run = shell(&node, &["-export"]);
+    assert_eq!((run.status, run.err.matches("MISSING: ").count()), (1, 4), "{}", run.err);
+    for expected in [
+        "d.autogen.a: the tag room has bytes that are not valid UTF-8",
+        "d.autogen.b: the field s has bytes that are not valid UTF-8",
+        "d.autogen.c: no query can name the tag \\xe4",
+        "d.autogen.d: no query can name the field \\xf6",
+    ] {
+        assert!(run.err.contains(expected), "{expected}: {}", run.err);
+    }
 }
 
 #[test]

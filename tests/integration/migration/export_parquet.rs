@@ -137,8 +137,11 @@ fn invalid_utf8_is_escaped_and_marks_its_measurement() {
 }
 
 /// Forwards requests to a node, one for each connection. `intercept` gets the text of each query first, and
-/// may return the whole response. Returns the port.
-fn proxy(node: &Node, mut intercept: impl FnMut(&str) -> Option<&'static [u8]> + Send + 'static) -> String {
+/// may return the whole response. Like an older server, it ignores `stored_types`. Returns the port.
+pub fn proxy(
+    node: &Node,
+    mut intercept: impl FnMut(&str) -> Option<&'static [u8]> + Send + 'static,
+) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
     let (port, client) = (listener.local_addr().expect("the socket has no address").port(), node.client());
     std::thread::spawn(move || {
@@ -149,7 +152,8 @@ fn proxy(node: &Node, mut intercept: impl FnMut(&str) -> Option<&'static [u8]> +
                 let mut headers = Vec::from_iter(head.iter().filter_map(|line| line.split_once(": ")));
                 headers.retain(|(name, _)| ["accept", "content-type"].contains(name));
                 let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-                let (reply, body) = client.request_bytes(method, path, &headers, query.as_bytes());
+                let path = path.replace("&stored_types=true", "");
+                let (reply, body) = client.request_bytes(method, &path, &headers, query.as_bytes());
                 let kind = reply.header("content-type").unwrap_or_default();
                 let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: {kind}\r\n\r\n");
                 [head.into_bytes(), body].concat()
@@ -195,7 +199,6 @@ fn warning_marks_its_measurement() {
 #[test]
 fn server_that_does_not_confirm_stored_types_gives_an_incomplete_export() {
     let (node, root) = (node_with_lines("", b"m v=1i 1\nm v=1.5 1000000000000000"), temporary_directory());
-    // The proxy drops the confirmation.
     let run = export(&node, root.path(), &["-port", &proxy(&node, |_| None)]);
     assert!(run.status == 1 && run.err.contains("cannot separate the numeric types"), "{}", run.err);
     let rows = rows(&root.path().join("d/autogen/m.incomplete"));

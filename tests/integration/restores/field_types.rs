@@ -1,7 +1,7 @@
 //! Backup, restore and export of a field that has two types in one shard.
 
 use crate::backups::backup::{stdout_of_success, tidemarkd};
-use crate::migration::export_parquet::{export, rows};
+use crate::migration::export_parquet::{export, proxy, rows};
 use crate::support::Node;
 use crate::tools::shell::shell;
 
@@ -71,4 +71,9 @@ fn exports_never_convert_the_numeric_types_of_one_shard_silently() {
     assert_eq!(rows(&path), ["1 v_float=1.5", "2 v_integer=9007199254740993i", "3 v_unsigned=3u"]);
     let run = shell(&node, &["-export", "-database", "d"]);
     assert!(run.status == 1 && run.err.contains("MISSING: values may be missing: v of m"), "{}", run.err);
+    let run = shell(&node, &["-export", "-database", "d", "-port", &proxy(&node, |_| None)]);
+    for hidden in ["integer", "unsigned"] {
+        let expected = format!("d.autogen.m: this server cannot separate the {hidden} values of the field v");
+        assert!(run.status == 1 && run.err.contains(&expected), "{}", run.err);
+    }
 }

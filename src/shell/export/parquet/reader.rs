@@ -5,10 +5,11 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::files::Files;
-use super::schema::{FieldType, Schema, escape_invalid};
+use super::schema::{FieldType, Schema};
 use crate::connection::{RowVisitor, Tags, Token};
 use crate::error::Result;
 use crate::export::pieces::TimesSeen;
+use crate::export::server::escape_invalid;
 
 /// What the queries of a measurement have shown to be wrong with its files.
 #[derive(Default)]

@@ -10,7 +10,7 @@ use parquet::schema::types::Type;
 use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
 
-use crate::export::server::is_selectable;
+use crate::export::server::{escape_invalid, is_selectable, unreadable_key};
 use crate::unique_names::{Wanted, unique_names};
 
 /// `::float` also returns integers, converted. The integer types come first, so that a row shows whether
@@ -62,20 +62,13 @@ impl Keys {
     pub(super) fn unreadable(&self) -> impl Iterator<Item = String> {
         let tags = self.tags.iter().filter(|key| str::from_utf8(key).is_err()).map(|key| ("tag", key));
         let fields = self.fields.iter().filter(|it| selectable(&it.0).is_none()).map(|it| ("field", &it.0));
-        tags.chain(fields).map(|(kind, key)| {
-            format!("no query can name the {kind} {}; use a backup to copy it", key.escape_ascii())
-        })
+        tags.chain(fields).map(|(kind, key)| unreadable_key(kind, key))
     }
 }
 
 /// Returns `None` for a key that an identifier cannot hold.
 fn selectable(key: &[u8]) -> Option<&str> {
     str::from_utf8(key).ok().filter(|key| is_selectable(key))
-}
-
-/// Replaces each byte that is not valid UTF-8 with `\xNN`, which keeps distinct values apart.
-pub(super) fn escape_invalid(bytes: &[u8]) -> String {
-    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
 }
 
 pub(super) struct Schema {
@@ -221,10 +214,5 @@ pub(super) mod tests {
         let count = |list| schema.type_changes(&keys(list)).count();
         assert_eq!(count("v::integer v::string s::float new::float"), 0);
         assert_eq!(count("v::integer v::float"), 1);
-    }
-
-    #[test]
-    fn invalid_bytes_are_escaped() {
-        assert_eq!(escape_invalid(b"\xe4 \xc3\xa4\n\xf6\xff"), "\\xe4 ä\n\\xf6\\xff");
     }
 }
