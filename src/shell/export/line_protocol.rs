@@ -21,8 +21,9 @@ use crate::error::{Error, Result};
 use crate::export_file::ExportFile;
 use crate::format::{Schema, put_row};
 
-/// Number of rows to request per response chunk.
-const CHUNK_ROWS: u64 = 10_000;
+/// The limits of a response chunk. The shell holds a whole one, and a null takes about 70 bytes too.
+const CHUNK_ROWS_MAX: u64 = 10_000;
+const CHUNK_CELLS_MAX: u64 = 250_000;
 
 /// Exports to the file given by `-path`, or to standard output. An export with problems fails, and does not
 /// replace an earlier export.
@@ -208,7 +209,8 @@ impl Measurement<'_> {
     ) -> Result {
         let (database, from) = (self.database, self.from);
         let list_tags = |sample: &mut TagSample<'_>| server.sample_tags(database, from, sample);
-        let whole = Piece::new(range, CHUNK_ROWS);
+        let chunk_rows = (CHUNK_CELLS_MAX / (1 + self.fields.len() as u64)).clamp(1, CHUNK_ROWS_MAX);
+        let whole = Piece::new(range, chunk_rows);
         read_in_pieces(whole.clone(), out, list_tags, |piece, out, seen| {
             self.export_rows(server, piece, out, seen)
         })?;
