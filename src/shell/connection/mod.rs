@@ -27,14 +27,14 @@ pub use self::message_pack::Node;
 pub(crate) use self::requests::VERSION_HEADER;
 pub use self::requests::{QueryRequest, WriteTarget, percent_decode, percent_encode};
 pub(crate) use self::response_stream::ResponseStream;
-pub(crate) use self::rows::{ListedRow, Listing, RowVisitor, Tags};
+pub(crate) use self::rows::{ListedRow, Listing, Results, RowVisitor, Tags};
 use crate::failover::{self, NodeCheck, Selection};
 use crate::socket::WaitHooks;
 
 /// Passes arbitrary bytes to the readers of MessagePack responses, which must not panic.
 pub fn fuzz(bytes: &[u8]) {
     let _ = message_pack::read_series(200, bytes, |_| Ok(()));
-    let _ = rows::read_rows(200, bytes, &mut Listing::default());
+    let _ = Results::new(200, false, bytes, 1).read_next(&mut Listing::default());
     let _ = typed::read_document(&mut decoder::Decoder::new(bytes), &[]);
 }
 

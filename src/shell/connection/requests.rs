@@ -16,7 +16,7 @@ use super::endpoint::Endpoint;
 use super::error::{RequestError, connection_failure, rejection, rejection_within};
 use super::message_pack::{Node, read_series};
 use super::response_stream::{ResponseStream, STORED_TYPES_HEADER};
-use super::rows::{RowVisitor, read_rows};
+use super::rows::Results;
 use crate::error::{Error, Result};
 use crate::failover;
 use crate::resend;
@@ -139,17 +139,14 @@ impl Connection {
         read_series(response.status().as_u16(), response.into_body().into_reader(), visit)
     }
 
-    /// Like [`query_exact`](Self::query_exact), but streams single cells, asks for `stored_types`, and
-    /// returns the warnings instead of failing for them.
-    pub(crate) fn query_rows(
-        &self,
-        text: &str,
-        chunk_rows: u64,
-        visitor: &mut impl RowVisitor,
-    ) -> Result<Vec<String>, RequestError> {
-        let response = self.query_message_pack(text, chunk_rows, &[("stored_types", "true")])?;
-        visitor.begin(response.headers().contains_key(STORED_TYPES_HEADER));
-        read_rows(response.status().as_u16(), response.into_body().into_reader(), visitor)
+    /// Like [`query_exact`](Self::query_exact), but for several statements. It asks for `stored_types`, and
+    /// the results stream single cells, and return the warnings instead of failing for them.
+    pub(crate) fn query_rows(&self, statements: &[&str], chunk_rows: u64) -> Result<Results, RequestError> {
+        let response =
+            self.query_message_pack(&statements.join(";"), chunk_rows, &[("stored_types", "true")])?;
+        let (status, has_stored_types) =
+            (response.status().as_u16(), response.headers().contains_key(STORED_TYPES_HEADER));
+        Ok(Results::new(status, has_stored_types, response.into_body().into_reader(), statements.len()))
     }
 
     fn query_message_pack(

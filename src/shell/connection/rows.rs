@@ -1,7 +1,10 @@
 //! Streams the cells of a MessagePack response to a visitor, without holding a chunk or a row in memory.
 
 use std::io::Read;
+use std::ops::Range;
 use std::time::Duration;
+
+use ureq::BodyReader;
 
 use super::decoder::{DecodeError, Decoder, Token};
 use super::error::RequestError;
@@ -48,25 +51,46 @@ impl From<Error> for Failure {
     }
 }
 
-/// Passes one statement's result to `visitor`, and returns its warnings. Fails if the response has an error
-/// or is incomplete.
-pub(super) fn read_rows(
+/// A chunked response whose results are read one by one. It must be dropped after an error.
+pub(crate) struct Results<R = BodyReader<'static>> {
     status: u16,
-    body: impl Read,
-    visitor: &mut impl RowVisitor,
-) -> Result<Vec<String>, RequestError> {
-    let mut response = Response { visitor, warnings: Vec::new(), is_complete: false };
-    let error = match response.read(&mut Decoder::new(body)) {
-        Ok(()) if status == 200 => return Ok(response.warnings),
-        Ok(()) => format!("received status code {status} from server").into(),
-        Err(Failure::Body(error)) => return Err(body_failure(error, Duration::ZERO)),
-        Err(Failure::Rejected(error)) => error,
-    };
-    Err(RequestError::rejected(status, &error, String::new()))
+    has_stored_types: bool,
+    input: Decoder<R>,
+    /// The ids of the statements whose results are unread.
+    unread: Range<u64>,
 }
 
+impl<R: Read> Results<R> {
+    pub(super) fn new(status: u16, has_stored_types: bool, body: R, statements: usize) -> Self {
+        Self { status, has_stored_types, input: Decoder::new(body), unread: 0..statements as u64 }
+    }
+
+    pub(crate) fn has_next(&self) -> bool {
+        !self.unread.is_empty()
+    }
+
+    /// Passes the next statement's result to `visitor`, and returns its warnings. Fails if the result has an
+    /// error or is incomplete.
+    pub(crate) fn read_next(&mut self, visitor: &mut impl RowVisitor) -> Result<Vec<String>, RequestError> {
+        let (status, id) = (self.status, self.unread.next().expect("BUG: all results have been read"));
+        visitor.begin(self.has_stored_types);
+        let is_last = !self.has_next();
+        let mut response = Response { visitor, id, is_last, warnings: Vec::new(), is_complete: false };
+        let error = match response.read(&mut self.input) {
+            Ok(()) if status == 200 => return Ok(response.warnings),
+            Ok(()) => format!("received status code {status} from server").into(),
+            Err(Failure::Body(error)) => return Err(body_failure(error, Duration::ZERO)),
+            Err(Failure::Rejected(error)) => error,
+        };
+        Err(RequestError::rejected(status, &error, String::new()))
+    }
+}
+
+/// The part of a response that belongs to one statement.
 struct Response<'a, V> {
     visitor: &'a mut V,
+    id: u64,
+    is_last: bool,
     warnings: Vec<String>,
     /// True if neither the last result nor its last series is partial.
     is_complete: bool,
@@ -74,7 +98,7 @@ struct Response<'a, V> {
 
 impl<V: RowVisitor> Response<'_, V> {
     fn read(&mut self, input: &mut Decoder<impl Read>) -> Result<(), Failure> {
-        while input.has_more()? {
+        while (self.is_last || !self.is_complete) && input.has_more()? {
             input.map(|input, key| match key {
                 b"results" => (0..input.array()?).try_for_each(|_| self.read_result(input)),
                 b"error" => Err(Error::from_query_result(&input.text()?).into()),
@@ -88,6 +112,11 @@ impl<V: RowVisitor> Response<'_, V> {
         let (mut is_partial, mut is_series_partial) = (false, false);
         input.map(|input, key| {
             match key {
+                b"statement_id" => match input.next()? {
+                    Token::Small(id) if u64::from(id) == self.id => {}
+                    Token::Integer(id) if u64::try_from(id) == Ok(self.id) => {}
+                    _ => return Err(DecodeError::expected("the result of the next statement").into()),
+                },
                 b"series" => {
                     for _ in 0..input.array()? {
                         is_series_partial = self.read_series(input)?;
@@ -198,6 +227,30 @@ mod tests {
             "values":[["x",null]],"partial":true}],"partial":true}]}
         {"results":[{"messages":[{"level":"warning","text":"stale"},{"level":"advice","text":"no"}],
             "series":[{"name":"n","columns":["a","b"],"values":[["y","z"]]}]}]}"#;
+
+    fn read_rows(status: u16, body: &[u8], listing: &mut Listing) -> Result<Vec<String>, RequestError> {
+        Results::new(status, false, body, 1).read_next(listing)
+    }
+
+    #[test]
+    fn each_statement_gets_only_its_own_result() {
+        let check = |second: &str, expected: Result<usize, &str>| {
+            let bytes = encode(&format!("{RESPONSE}{second}"));
+            let (mut results, mut listing) = (Results::new(200, false, &bytes[..], 2), Listing::default());
+            assert_eq!(results.read_next(&mut listing).unwrap(), ["stale"]);
+            assert_eq!(std::mem::take(&mut listing.rows).len(), 2);
+            match (results.read_next(&mut listing), expected) {
+                (Ok(warnings), Ok(rows)) => assert_eq!((warnings.len(), listing.rows.len()), (0, rows)),
+                (Err(error), Err(text)) => assert!(error.to_string().contains(text), "{error}"),
+                (actual, _) => panic!("{second}: {actual:?}"),
+            }
+        };
+        check(r#"{"results":[{"statement_id":1}]}"#, Ok(0));
+        check(r#"{"results":[{"statement_id":1,"series":[{"values":[["x"]]}]}]}"#, Ok(1));
+        check(r#"{"results":[{"statement_id":0}]}"#, Err("the next statement"));
+        check(r#"{"results":[{"error":"no"}]}"#, Err("no"));
+        check("", Err("The result is incomplete"));
+    }
 
     #[test]
     fn rows_and_warnings_arrive() {

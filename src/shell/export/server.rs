@@ -9,7 +9,7 @@ use tidemark_influxql::{quote_ident, truncate_for_error};
 use super::options::Options;
 use super::pieces::retry_while_busy;
 use super::series_filter::TagSample;
-use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, RowVisitor};
+use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, Results, RowVisitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::response::{Series, value_to_string};
 
@@ -189,7 +189,17 @@ impl<'a> Server<'a> {
         chunk_rows: u64,
         visitor: &mut impl RowVisitor,
     ) -> Result {
-        let warnings = self.connection.query_rows(statement, chunk_rows, visitor).map_err(request_error)?;
+        self.read_exact(&mut self.send_exact(&[statement], chunk_rows)?, visitor)
+    }
+
+    /// Sends statements whose results are for [`read_exact`](Self::read_exact).
+    pub(super) fn send_exact(&self, statements: &[&str], chunk_rows: u64) -> Result<Results> {
+        self.connection.query_rows(statements, chunk_rows).map_err(request_error)
+    }
+
+    /// Passes the result of the next statement to `visitor`.
+    pub(super) fn read_exact(&self, results: &mut Results, visitor: &mut impl RowVisitor) -> Result {
+        let warnings = results.read_next(visitor).map_err(request_error)?;
         self.warnings.borrow_mut().extend(warnings);
         Ok(())
     }

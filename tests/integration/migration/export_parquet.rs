@@ -109,7 +109,9 @@ fn filters_select_rows_but_keep_the_columns() {
 fn limits_of_the_server_do_not_change_the_rows() {
     for limit in LIMITS {
         let (node, root) = (Node::start(limit), temporary_directory());
-        let count = write_series(&node).len();
+        // These two share a request with the query that fails.
+        let count = write_series(&node).len() + 2;
+        assert_eq!(node.client().write("db=d", "a v=1 1\nz v=2 2").status, 204);
         let run = export(&node, root.path(), &[]);
         assert_eq!((run.status, run.err.as_str()), (0, ""), "{limit}");
         let mut rows = rows(root.path());
@@ -183,11 +185,25 @@ fn failure_publishes_nothing_and_overload_is_retried() {
 }
 
 #[test]
+fn small_measurements_share_a_request() {
+    let (node, root) = (node_with_lines("", b"a v=1 1\nb v=2i 9\nc,k=x s=true 3"), temporary_directory());
+    let (sender, selects) = mpsc::channel();
+    let port = proxy(&node, move |query| {
+        let _ = sender.send(query.matches("SELECT").count());
+        None
+    });
+    let run = export(&node, root.path(), &["-port", &port, "-end", "1970-01-01T00:00:00.000000009Z"]);
+    assert_eq!(rows(root.path()), ["1 v=1.0", "3 k=\"x\" s=true"], "{}", run.err);
+    assert_eq!(Vec::from_iter(selects.try_iter().filter(|count| *count > 0)), [3]);
+}
+
+#[test]
 fn warning_marks_its_measurement() {
     const WARNING: &[u8] =
         b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: application/x-msgpack\r\n\r\n\
         \x81\xa7results\x91\x82\xa8messages\x91\x82\xa5level\xa7warning\xa4text\xa5stale\
-        \xa6series\x91\x81\xa6values\x91\x92\x07\xc3";
+        \xa6series\x91\x81\xa6values\x91\x92\x07\xc3\
+        \x81\xa7results\x91\x81\xa6series\x91\x81\xa6values\x91\x92\x02\xcb\x40\0\0\0\0\0\0\0";
     let (node, root) = (node_with_lines("", b"a v=true 7\nb v=2 2"), temporary_directory());
     let port = proxy(&node, |query| query.contains("boolean").then_some(WARNING));
     let run = export(&node, root.path(), &["-port", &port]);
@@ -226,7 +242,10 @@ fn measurement_that_keeps_gaining_tags_does_not_fail_the_others() {
 
 #[test]
 fn killed_export_leaves_no_parquet_file_and_can_be_repeated() {
-    let (node, root) = (node_with_lines("", b"a v=1 1\nb v=2 2"), temporary_directory());
+    let (node, root) = (node_with_lines("", b"a v=1 1"), temporary_directory());
+    // Another database has requests of its own.
+    node.client().query("", "CREATE DATABASE e");
+    assert_eq!(node.client().write("db=e", "b v=2 2").status, 204);
     let (stalled, stall) = mpsc::channel();
     let (_resume, resumed) = mpsc::channel::<()>();
     let port = proxy(&node, move |query| {

@@ -1,15 +1,17 @@
 //! Exports to Parquet. Each measurement becomes a directory whose files have one schema.
 //!
 //! ```text
-//! schema.rs     the columns of a measurement, and the query that reads them
-//! reader.rs     turns the cells of a response into rows
-//! rows.rs       buffers rows by column
-//! files.rs      writes buffered rows as row groups, and takes back those of a failed query
-//! directory.rs  stages the files, and publishes them at the end
+//! schema.rs      the columns of a measurement, and the query that reads them
+//! read_ahead.rs  sends the queries of several measurements at once
+//! reader.rs      turns the cells of a response into rows
+//! rows.rs        buffers rows by column
+//! files.rs       writes buffered rows as row groups, and takes back those of a failed query
+//! directory.rs   stages the files, and publishes them at the end
 //! ```
 
 mod directory;
 mod files;
+mod read_ahead;
 mod reader;
 mod rows;
 mod schema;
@@ -22,6 +24,7 @@ use tidemark_influxql::quote_ident;
 
 use self::directory::ExportDirectory;
 use self::files::Files;
+use self::read_ahead::ReadAhead;
 use self::reader::{Findings, Reader};
 use self::schema::{FieldType, Keys, Schema};
 use super::options::Options;
@@ -87,12 +90,17 @@ impl Export<'_> {
             }
         }
         let mut warnings = self.server.take_warnings();
-        let mut measurements = Vec::new();
+        let first = self.first_piece();
+        let statements = names.iter().zip(&sources).filter_map(|(name, source)| {
+            let schema = Schema::new(keys.get(name.as_bytes())?);
+            (!schema.fields.is_empty()).then(|| schema.select(source, &first))
+        });
+        let (mut queries, mut measurements) = (ReadAhead::new(self.server, statements.collect()), Vec::new());
         for (name, source) in names.iter().zip(&sources) {
             // A measurement has no fields in a policy that has none of its points.
             let Some(keys) = keys.remove(name.as_bytes()) else { continue };
             let path = [&database.name, &policy.name, *name];
-            measurements.push((path, source, self.write_measurement(path, source, keys)?));
+            measurements.push((path, source, self.write_measurement(path, source, keys, &mut queries)?));
         }
         let current = self.list_fields(&clauses)?;
         warnings.extend(self.server.take_warnings());
@@ -113,6 +121,10 @@ impl Export<'_> {
         Ok(())
     }
 
+    fn first_piece(&self) -> Piece {
+        Piece::new(self.options.time.clone(), CHUNK_ROWS)
+    }
+
     fn list_fields(&self, clauses: &str) -> Result<HashMap<Vec<u8>, Keys>> {
         let mut keys = HashMap::<_, Keys>::new();
         for row in self.server.list_exact(&format!("SHOW FIELD KEYS {clauses}"))? {
@@ -127,7 +139,13 @@ impl Export<'_> {
     }
 
     /// `path` has the names of the database, the policy and the measurement.
-    fn write_measurement(&mut self, path: [&str; 3], source: &str, mut keys: Keys) -> Result<Written> {
+    fn write_measurement(
+        &mut self,
+        path: [&str; 3],
+        source: &str,
+        mut keys: Keys,
+        queries: &mut ReadAhead<'_>,
+    ) -> Result<Written> {
         let mut restarts = 0;
         loop {
             let schema = Schema::new(&keys);
@@ -135,19 +153,16 @@ impl Export<'_> {
             if schema.fields.is_empty() {
                 return Ok(Written { schema, files: Vec::new(), points: 0, problems });
             }
+            let (first, mut findings) = (self.first_piece(), Findings::default());
             let mut files = Files::new(&mut self.directory, &schema, path)?;
-            let (select_list, mut findings) = (schema.select_list(), Findings::default());
             let may_restart = restarts < RESTARTS_MAX;
-            let first = Piece::new(self.options.time.clone(), CHUNK_ROWS);
             let read = read_in_pieces(
                 first,
                 &mut files,
                 |sample| self.server.sample_tags(&quote_ident(path[0]), source, sample),
                 |piece, files, seen| {
-                    let statement =
-                        format!("SELECT {select_list} FROM {source}{} GROUP BY *", piece.condition());
                     let mut reader = Reader::new(&schema, files, seen, &mut findings, may_restart);
-                    self.server.stream_exact(&statement, piece.chunk_rows, &mut reader)
+                    queries.stream(&schema.select(source, piece), piece.chunk_rows, &mut reader)
                 },
             );
             if may_restart && !findings.new_tags.is_empty() {

@@ -10,6 +10,7 @@ use parquet::schema::types::Type;
 use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
 
+use crate::export::pieces::Piece;
 use crate::export::server::{escape_invalid, is_selectable, unreadable_key};
 use crate::unique_names::{Wanted, unique_names};
 
@@ -121,11 +122,11 @@ impl Schema {
         Self { tags: tags.collect(), fields }
     }
 
-    /// Returns the expressions that select the fields, in their order.
-    pub(super) fn select_list(&self) -> String {
+    /// Returns the statement that selects the fields, in their order.
+    pub(super) fn select(&self, source: &str, piece: &Piece) -> String {
         let casts =
             self.fields.iter().map(|it| format!("{}::{}", quote_ident(&it.key), it.field_type.name()));
-        Vec::from_iter(casts).join(",")
+        format!("SELECT {} FROM {source}{} GROUP BY *", Vec::from_iter(casts).join(","), piece.condition())
     }
 
     /// Describes the fields that have gained a numeric type, whose values a query may have converted.
