@@ -1,6 +1,6 @@
 //! Runs the queries of an export, and lists what there is to export.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use serde_json::Value;
@@ -9,7 +9,7 @@ use tidemark_influxql::{quote_ident, truncate_for_error};
 use super::options::Options;
 use super::pieces::retry_while_busy;
 use super::series_filter::TagSample;
-use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, RowVisitor};
+use crate::connection::{Connection, ListedRow, Listing, QueryRequest, RequestError, Results, RowVisitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::response::{Series, value_to_string};
 
@@ -19,6 +19,7 @@ const LISTING_CHUNK_ROWS: u64 = 10_000;
 pub(super) struct Server<'a> {
     connection: &'a Connection,
     warnings: RefCell<BTreeSet<String>>,
+    lacks_stored_types: Cell<bool>,
 }
 
 pub(super) struct Database {
@@ -54,7 +55,13 @@ impl Row {
 
 impl<'a> Server<'a> {
     pub(super) fn new(connection: &'a Connection) -> Self {
-        Self { connection, warnings: RefCell::default() }
+        Self { connection, warnings: RefCell::default(), lacks_stored_types: Cell::new(false) }
+    }
+
+    /// Returns whether every result of [`stream`](Self::stream) came from a node that warns if it converts or
+    /// skips the values of a field with several types.
+    pub(super) fn warns_of_hidden_types(&self) -> bool {
+        !self.lacks_stored_types.get()
     }
 
     /// Returns the distinct warnings since the last call.
@@ -124,6 +131,9 @@ impl<'a> Server<'a> {
         let failed = |failure| request_error(failure).context(statement);
         let responses = self.connection.query(&request).map_err(failed)?;
         let (status, mut is_complete) = (responses.status(), false);
+        if status == 200 && !responses.has_stored_types {
+            self.lacks_stored_types.set(true);
+        }
         for response in responses {
             let response = response.map_err(failed)?;
             if let Some(error) = response.first_error() {
@@ -179,7 +189,17 @@ impl<'a> Server<'a> {
         chunk_rows: u64,
         visitor: &mut impl RowVisitor,
     ) -> Result {
-        let warnings = self.connection.query_rows(statement, chunk_rows, visitor).map_err(request_error)?;
+        self.read_exact(&mut self.send_exact(&[statement], chunk_rows)?, visitor)
+    }
+
+    /// Sends statements whose results are for [`read_exact`](Self::read_exact).
+    pub(super) fn send_exact(&self, statements: &[&str], chunk_rows: u64) -> Result<Results> {
+        self.connection.query_rows(statements, chunk_rows).map_err(request_error)
+    }
+
+    /// Passes the result of the next statement to `visitor`.
+    pub(super) fn read_exact(&self, results: &mut Results, visitor: &mut impl RowVisitor) -> Result {
+        let warnings = results.read_next(visitor).map_err(request_error)?;
         self.warnings.borrow_mut().extend(warnings);
         Ok(())
     }
@@ -200,6 +220,16 @@ pub(super) fn is_selectable(name: &str) -> bool {
     !name.contains(['\0', '\r'])
 }
 
+/// Describes a tag or a field whose key no identifier can hold.
+pub(super) fn unreadable_key(kind: &str, key: &[u8]) -> String {
+    format!("no query can name the {kind} {}; use a backup to copy it", key.escape_ascii())
+}
+
+/// Replaces each byte that is not valid UTF-8 with `\xNN`, which keeps distinct values apart.
+pub(super) fn escape_invalid(bytes: &[u8]) -> String {
+    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
+}
+
 fn request_error(failure: RequestError) -> Error {
     match failure {
         RequestError::Rejected { status, .. } => with_status(failure.into(), status),
@@ -211,4 +241,14 @@ fn request_error(failure: RequestError) -> Error {
 /// Marks an error as temporary if the status of its response says so.
 fn with_status(error: Error, status: u16) -> Error {
     if matches!(status, 429 | 502..=504) { Error::new(ErrorKind::Busy, error) } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_bytes_are_escaped() {
+        assert_eq!(escape_invalid(b"\xe4 \xc3\xa4\n\xf6\xff"), "\\xe4 ä\n\\xf6\\xff");
+    }
 }
