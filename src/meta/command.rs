@@ -434,6 +434,10 @@ pub enum Command {
     AcknowledgeLoss {
         id: Option<u64>,
     },
+    /// Records that the node that was removed by force at `index` has lost its lease.
+    ForgetForcedRemoval {
+        index: u64,
+    },
     /// Records that a complete backup ended at `now`, unless a later one is already recorded.
     RecordBackup {
         now: i64,
@@ -498,8 +502,9 @@ impl Command {
             90 | 91 => Feature::SeriesLimits.level(),
             92 | 93 => Feature::DurableSubscriptions.level(),
             94 => Feature::Buckets.level(),
+            96 => Feature::ForcedRemovals.level(),
             // The safe default for a command that has no line above yet.
-            96.. => FEATURE_LEVEL,
+            97.. => FEATURE_LEVEL,
         };
         let of_arguments = match self {
             Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
@@ -621,7 +626,7 @@ mod tests {
                 74..=79 => 4,
                 80..=85 => 5,
                 86 => continue,
-                87..=95 => 6,
+                87..=96 => 6,
                 _ => {
                     assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
                     continue;

@@ -61,8 +61,8 @@ pub struct ClusterMeta {
     pub last_type_resets: BTreeMap<NodeId, u64>,
     /// The last names that policies have lost, oldest first.
     pub former_names: Arc<Vec<FormerName>>,
-    /// The index at which a node was last removed without its cooperation, or 0. It may still have run, and
-    /// held a lease.
+    /// The index at which a node was last removed without its cooperation, or 0 once its lease is known to
+    /// have expired. See also [`View::last_forced_removal`](crate::View::last_forced_removal).
     pub last_forced_removal: u64,
 }
 

@@ -11,12 +11,14 @@ use std::sync::Arc;
 use tidemark_engine::task::notify::Signal;
 
 use super::data::ClusterMeta;
+use super::feature::Feature;
 
 /// A handle to a core's current metadata. It is cheap to clone within that core.
 #[derive(Clone, Default)]
 pub struct View {
     meta: Rc<RefCell<Arc<ClusterMeta>>>,
     has_imported_buckets: Rc<Cell<bool>>,
+    last_forced_removal: Rc<Cell<u64>>,
     installed: Signal,
 }
 
@@ -39,11 +41,21 @@ impl View {
         self.has_imported_buckets.get()
     }
 
+    /// Returns the index of the last removal of a node that may still have held a lease, or 0. It never
+    /// decreases. During an upgrade, the metadata cannot record it, so every removal seen here counts.
+    pub fn last_forced_removal(&self) -> u64 {
+        self.last_forced_removal.get()
+    }
+
     /// Installs `meta` unless it is older than the current metadata.
     pub fn install(&self, meta: Arc<ClusterMeta>) {
         let mut current = self.meta.borrow_mut();
         if meta.index >= current.index {
             self.has_imported_buckets.set(meta.imported_buckets().next().is_some());
+            let is_unrecorded = !current.supports(Feature::ForcedRemovals)
+                && current.nodes.iter().any(|node| meta.node(node.id).is_none());
+            let removal = if is_unrecorded { meta.index } else { meta.last_forced_removal };
+            self.last_forced_removal.set(self.last_forced_removal().max(removal));
             *current = meta;
             self.installed.raise();
         }
@@ -70,6 +82,26 @@ mod tests {
         assert_eq!(view.current().index, 3);
         view.install(meta_at(4));
         assert_eq!(view.current().index, 4);
+    }
+
+    #[test]
+    fn removal_during_an_upgrade_counts_as_forced() {
+        let node = crate::NodeInfo {
+            id: tidemark_engine::data::NodeId(2),
+            http_address: String::new(),
+            tcp_address: String::new(),
+            is_meta: true,
+            is_data: true,
+            cores: 1,
+        };
+        for (feature_level, expected) in [(5, 8), (6, 0)] {
+            let meta_at =
+                |index, nodes| ClusterMeta { index, nodes, feature_level, ..ClusterMeta::default() };
+            let view = View::new(Arc::new(meta_at(7, vec![node.clone()])));
+            view.install(Arc::new(meta_at(8, Vec::new())));
+            view.install(Arc::new(meta_at(9, Vec::new())));
+            assert_eq!(view.last_forced_removal(), expected);
+        }
     }
 
     #[test]

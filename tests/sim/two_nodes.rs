@@ -222,6 +222,10 @@ fn check_removal_of_lease_holder(restarts_voter: bool) {
                 assert!(!warnings(&result).is_empty(), "the write is missing without a warning");
             }
             assert_eq!(write(&world, 0, All, "m v=3i 2").await, (204, 0), "only the first write waits");
+            sleep(&world, 10).await;
+            world.kill(0, false);
+            start(&world, 0).await;
+            assert_eq!(write(&world, 0, All, "m v=4i 3").await, (204, 0), "the removal is not forgotten");
         };
         world.partition(&world.links_of(1), in_partition).await;
     });

@@ -299,6 +299,11 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::ReportMisdirectedWrites { node, shards, now } => {
             losses::add(meta, *node, crate::LossCause::MisdirectedWrites, shards.clone(), *now)
         }
+        Command::ForgetForcedRemoval { index } => {
+            if meta.last_forced_removal == *index {
+                meta.last_forced_removal = 0;
+            }
+        }
         Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id)?,
         // `apply` records them.
         Command::RecordRemovals { .. } => {}

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! It is written only if the message is not empty, so earlier releases can read whatever uses no new feature.
-//! The codec does not check the cluster's feature level: the commands that set a field are refused below it.
+//! The codec does not check the cluster's feature level: no command sets a field below it.
 //!
 //! Unknown tags are an error. A node that dropped a field would diverge from the others, and a restore would
 //! lose it without notice.
@@ -154,8 +154,7 @@ impl Fields for TaggedFields {
     }
 
     fn into_restorable(self) -> Self {
-        let Self { tokens, append_grants, mut series_limits, subscriptions, buckets, last_forced_removal: _ } =
-            self;
+        let Self { tokens, append_grants, mut series_limits, subscriptions, buckets, .. } = self;
         series_limits.iter_mut().for_each(|limit| limit.stops.clear());
         Self { tokens, append_grants, series_limits, subscriptions, buckets, last_forced_removal: 0 }
     }

@@ -437,6 +437,7 @@ binary_command! {
     93 => AlterSubscription { database, retention_policy, name, destinations },
     94 => SetBucket { database, policy, bucket },
     95 => CreateTokenUser { name, admin, tokens },
+    96 => ForgetForcedRemoval { index },
 }
 
 #[cfg(test)]

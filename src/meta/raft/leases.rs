@@ -82,7 +82,8 @@ impl MetaStore {
     ) -> Result<(), MetaError> {
         let (runtime, transport, meta) = (&self.shared.runtime, &self.shared.transport, view.current());
         let wait = RefCell::new(DropWait::new(&meta, holders, runtime.monotonic_ns()));
-        if meta.last_forced_removal != self.shared.outwaited_removal.get() {
+        let (removal, outwaited) = (view.last_forced_removal(), &self.shared.outwaited_removal);
+        if removal > outwaited.get() {
             wait.borrow_mut().include_removed_nodes(&meta);
         } else if self.is_single_node() {
             return Ok(());
@@ -116,7 +117,7 @@ impl MetaStore {
         let reason = "the change is committed, but no data node has confirmed it yet";
         let completed = runtime.timeout(DROP_TIMEOUT, or(completed, follow_all)).await;
         completed.ok_or_else(|| MetaError::Unavailable(reason.to_owned()))?;
-        self.shared.outwaited_removal.set(meta.last_forced_removal);
+        outwaited.set(outwaited.get().max(removal));
         Ok(())
     }
 }

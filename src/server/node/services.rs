@@ -247,6 +247,7 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime.spawn(Priority::Control, narrow_groups);
         runtime.spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         runtime.spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        runtime.spawn(Priority::Control, membership::settle_forced_removals(cores.clone(), meta.clone()));
         runtime.spawn(Priority::Control, readiness::run(cores.clone(), Rc::clone(&nodes)));
         let decommissioner = Decommissioner {
             cores: cores.clone(),

@@ -95,7 +95,7 @@ impl LocalReplica for LocalCores {
     }
 
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError> {
-        let (known, removal) = (self.known_index.get(), self.cores.view().current().last_forced_removal);
+        let (known, removal) = (self.known_index.get(), self.cores.view().last_forced_removal());
         if removal > known || index > known.max(self.cores.cluster_progress().applied_index) {
             let current = self.cores.view().current().index;
             self.cores.wait_for_leases(Vec::new()).await?;

@@ -109,6 +109,27 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
     }
 }
 
+/// Waits for the lease of each node that is removed by force, so that later writes need not. The leader then
+/// clears the record, which would otherwise make them wait again after every restart. Runs on core 0.
+pub(crate) async fn settle_forced_removals(cores: Cores, meta_store: MetaStore) {
+    let mut settled = 0;
+    while cores.fence_reason().is_none() {
+        let (meta, removal) = (cores.view().current(), cores.view().last_forced_removal());
+        if removal > settled {
+            if cores.wait_for_leases(Vec::new()).await.is_ok() {
+                settled = removal;
+                continue;
+            }
+        } else if meta.last_forced_removal == 0 {
+            cores.view().wait_for_index(meta.index + 1).await;
+            continue;
+        } else if meta_store.is_single_node() || meta_store.leader() == Leader::Local {
+            meta_store.propose(Command::ForgetForcedRemoval { index: meta.last_forced_removal }).await;
+        }
+        cores.runtime().housekeeping_tick().await;
+    }
+}
+
 /// Handles [`RpcMethod::CheckMembership`].
 pub(crate) fn serve(meta: &ClusterMeta, from: NodeId) -> Vec<u8> {
     let standing = Standing::of(from, meta);
