@@ -63,11 +63,13 @@ pub(super) struct Decoder<R> {
     buffer: Vec<u8>,
     start: usize,
     end: usize,
+    /// Where the current [`peek`](Self::peek) has started.
+    mark: Option<usize>,
 }
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Self {
-        Self { input, buffer: vec![0; BUFFER_BYTES], start: 0, end: 0 }
+        Self { input, buffer: vec![0; BUFFER_BYTES], start: 0, end: 0, mark: None }
     }
 
     /// Waits for another byte or for the end of the input.
@@ -79,6 +81,14 @@ impl<R: Read> Decoder<R> {
                 filled => filled.map(|()| true),
             },
         }
+    }
+
+    /// Calls `read`, and then makes the bytes that it has read unread again.
+    pub(super) fn peek<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        self.mark = Some(self.start);
+        let result = read(self);
+        self.start = self.mark.take().expect("BUG: peeks are nested");
+        result
     }
 
     pub(super) fn next(&mut self) -> Result<Token<'_>, DecodeError> {
@@ -189,8 +199,10 @@ impl<R: Read> Decoder<R> {
     /// Reads until the buffer has `length` unread bytes.
     #[cold]
     fn fill(&mut self, length: usize) -> Result<(), DecodeError> {
-        self.buffer.copy_within(self.start..self.end, 0);
-        (self.start, self.end) = (0, self.end - self.start);
+        let kept = self.mark.as_mut().map_or(self.start, std::mem::take);
+        self.buffer.copy_within(kept..self.end, 0);
+        (self.start, self.end) = (self.start - kept, self.end - kept);
+        let length = self.start + length;
         while self.end < length {
             if self.end == self.buffer.len() {
                 self.buffer.resize(length.min(2 * self.end), 0);

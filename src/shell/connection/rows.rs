@@ -74,8 +74,12 @@ impl<R: Read> Results<R> {
     pub(crate) fn read_next(&mut self, visitor: &mut impl RowVisitor) -> Result<Vec<String>, RequestError> {
         let (status, id) = (self.status, self.unread.next().expect("BUG: all results have been read"));
         visitor.begin(self.has_stored_types);
-        let is_last = !self.has_next();
-        let mut response = Response { visitor, id, is_last, warnings: Vec::new(), is_complete: false };
+        let end = match (self.has_next(), self.has_stored_types) {
+            (false, _) => End::Response,
+            (true, true) => End::CompleteChunk,
+            (true, false) => End::NextResult,
+        };
+        let mut response = Response { visitor, id, end, warnings: Vec::new(), is_complete: false };
         let error = match response.read(&mut self.input) {
             Ok(()) if status == 200 => return Ok(response.warnings),
             Ok(()) => format!("received status code {status} from server").into(),
@@ -86,11 +90,23 @@ impl<R: Read> Results<R> {
     }
 }
 
+/// What shows that a statement has succeeded.
+#[derive(Clone, Copy)]
+enum End {
+    /// The end of the response, for its last statement.
+    Response,
+    /// A chunk that is not partial. A server with `stored_types` marks the rows before an error as partial.
+    CompleteChunk,
+    /// Such a chunk, if no error follows it. When InfluxDB interrupts a statement, it sends the rows so far
+    /// as if they were all, and then an error without a statement id.
+    NextResult,
+}
+
 /// The part of a response that belongs to one statement.
 struct Response<'a, V> {
     visitor: &'a mut V,
     id: u64,
-    is_last: bool,
+    end: End,
     warnings: Vec<String>,
     /// True if neither the last result nor its last series is partial.
     is_complete: bool,
@@ -98,7 +114,7 @@ struct Response<'a, V> {
 
 impl<V: RowVisitor> Response<'_, V> {
     fn read(&mut self, input: &mut Decoder<impl Read>) -> Result<(), Failure> {
-        while (self.is_last || !self.is_complete) && input.has_more()? {
+        while self.has_chunk(input)? {
             input.map(|input, key| match key {
                 b"results" => (0..input.array()?).try_for_each(|_| self.read_result(input)),
                 b"error" => Err(Error::from_query_result(&input.text()?).into()),
@@ -106,6 +122,15 @@ impl<V: RowVisitor> Response<'_, V> {
             })?;
         }
         if self.is_complete { Ok(()) } else { Err(DecodeError::EndedEarly.into()) }
+    }
+
+    /// Returns whether a further chunk belongs to the statement.
+    fn has_chunk(&self, input: &mut Decoder<impl Read>) -> Result<bool, DecodeError> {
+        match (self.is_complete, self.end) {
+            (false, _) | (true, End::Response) => input.has_more(),
+            (true, End::CompleteChunk) => Ok(false),
+            (true, End::NextResult) => input.peek(is_error),
+        }
     }
 
     fn read_result(&mut self, input: &mut Decoder<impl Read>) -> Result<(), Failure> {
@@ -182,6 +207,18 @@ impl<V: RowVisitor> Response<'_, V> {
     }
 }
 
+/// Reads the start of a chunk, and returns whether the first key of it, or of its result, is `error`.
+fn is_error(input: &mut Decoder<impl Read>) -> Result<bool, DecodeError> {
+    // The key of a result is the fifth token.
+    for _ in 0..5 {
+        match input.next()? {
+            Token::Map(1..) | Token::Array(1..) | Token::String(b"results") => {}
+            token => return Ok(token == Token::String(b"error")),
+        }
+    }
+    Err(DecodeError::expected("a result"))
+}
+
 /// A row of a `SHOW` statement.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ListedRow {
@@ -236,7 +273,7 @@ mod tests {
     fn each_statement_gets_only_its_own_result() {
         let check = |second: &str, expected: Result<usize, &str>| {
             let bytes = encode(&format!("{RESPONSE}{second}"));
-            let (mut results, mut listing) = (Results::new(200, false, &bytes[..], 2), Listing::default());
+            let (mut results, mut listing) = (Results::new(200, true, &bytes[..], 2), Listing::default());
             assert_eq!(results.read_next(&mut listing).unwrap(), ["stale"]);
             assert_eq!(std::mem::take(&mut listing.rows).len(), 2);
             match (results.read_next(&mut listing), expected) {
@@ -250,6 +287,27 @@ mod tests {
         check(r#"{"results":[{"statement_id":0}]}"#, Err("the next statement"));
         check(r#"{"results":[{"error":"no"}]}"#, Err("no"));
         check("", Err("The result is incomplete"));
+    }
+
+    #[test]
+    fn error_after_a_complete_chunk_of_influxdb_fails_that_statement() {
+        let read_first = |second: &str| {
+            let bytes = encode(&format!("{RESPONSE}{second}"));
+            // The second read starts within the next chunk.
+            let (head, tail) = bytes.split_at(bytes.len().min(encode(RESPONSE).len() + 3));
+            let mut results = Results::new(200, false, head.chain(tail), 2);
+            results.read_next(&mut Listing::default())?;
+            assert!(results.read_next(&mut Listing::default()).is_ok(), "{second}");
+            Ok::<_, RequestError>(())
+        };
+        read_first(r#"{"results":[{"statement_id":1}]}"#).unwrap();
+        for (second, text) in [
+            (r#"{"results":[{"error":"query-timeout"}]}"#, "query-timeout"),
+            (r#"{"error":"no"}"#, "no"),
+            ("", "The result is incomplete"),
+        ] {
+            assert!(read_first(second).unwrap_err().to_string().contains(text), "{second}");
+        }
     }
 
     #[test]
