@@ -35,16 +35,15 @@ pub(crate) fn judge(
     is_export: bool,
 ) -> LastLine {
     let time = times::of_line(line, precision);
-    // A timestamp is whole if a space follows it, or if another digit would put it out of range.
-    let is_whole = time.is_some()
-        && (line.last().is_some_and(u8::is_ascii_whitespace)
-            || times::of_line(&[line, b"0"].concat(), precision).is_none());
+    // Without its last digit, a time is ten times as close to 1970. None starts with 0, except 0 itself.
+    let is_whole = time.is_some_and(|time| {
+        line.last().is_some_and(u8::is_ascii_whitespace)
+            || time == 0
+            || !(-10 * YEAR_NS..10 * YEAR_NS).contains(&time)
+    });
     let recent = plausible_times().start;
-    // Without its last digit, a time is ten times as close to 1970.
-    let has_shrunk = |span: TimeSpan, time: i64| {
-        span.first >= recent && (0..10 * YEAR_NS).contains(&time)
-            || span.last <= -recent && (-10 * YEAR_NS..0).contains(&time)
-    };
+    let has_shrunk =
+        |span: TimeSpan, time: i64| if time > 0 { span.first >= recent } else { span.last <= -recent };
     match (others, time) {
         _ if is_export && is_whole => LastLine::Doubtful(EXPORT_ENDING),
         _ if is_export => LastLine::CutOff(EXPORT_ENDING),
@@ -52,9 +51,7 @@ pub(crate) fn judge(
         (Some(span), Some(time)) if has_shrunk(span, time) => {
             LastLine::CutOff("it has no line break, and its timestamp has fewer digits than all others")
         }
-        (Some(span), _)
-            if span.last >= recent && time.is_none_or(|time| (0..10 * YEAR_NS).contains(&time)) =>
-        {
+        (Some(span), _) if span.last >= recent && time.is_none_or(|time| time > 0) => {
             LastLine::Doubtful("it has no line break, and no timestamp like the others")
         }
         _ => LastLine::Complete,
@@ -82,6 +79,14 @@ mod tests {
             check(&line[..length], &[], true, "CutOff");
         }
         check(&line, &[], true, "Doubtful");
+    }
+
+    #[test]
+    fn timestamp_that_has_not_lost_digits_is_written() {
+        check("m v=1 0", &[RECENT], false, "Complete");
+        for line in ["m v=1 0", "m v=1 800000000000000000", "m v=1 -800000000000000000"] {
+            check(line, &[], true, "Doubtful");
+        }
     }
 
     #[test]
