@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn exports_are_told_from_handwritten_files() {
+    fn exports_are_distinguished_from_handwritten_files() {
         assert!(marks_export(b"# INFLUXDB EXPORT: 1677-09-21T00:12:43Z - 2262-04-11T23:47:16Z\n"));
         assert!(marks_export(policy_statement("d", "autogen", "0s", "1", "168h0m0s", true).as_bytes()));
         for line in
