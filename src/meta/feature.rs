@@ -80,6 +80,10 @@ pub enum Feature {
     Buckets,
     /// The record of the last removal of a node that may still hold a lease.
     ForcedRemovals,
+    /// The field that holds Prometheus samples that are not finite.
+    NonFiniteSamples,
+    /// Scans that group series by their Prometheus labels.
+    LabelSetScans,
 }
 
 impl Feature {
@@ -122,7 +126,9 @@ impl Feature {
             | Self::SeriesLimits
             | Self::UserUsage
             | Self::Buckets
-            | Self::ForcedRemovals => 6,
+            | Self::ForcedRemovals
+            | Self::NonFiniteSamples
+            | Self::LabelSetScans => 6,
         }
     }
 }

@@ -9,6 +9,7 @@
 //! This crate must not know about storage, the network or queries.
 
 pub mod cpu;
+mod marker;
 pub mod point;
 pub mod series_key;
 pub mod spreadsheet;
@@ -16,6 +17,7 @@ mod time;
 mod value;
 pub mod varint;
 
+pub use marker::MARKER_FIELD;
 pub use series_key::SeriesKey;
 pub use time::{TIME_MAX, TIME_MIN, TimeRange};
 pub use value::{FieldType, Value};
