@@ -38,8 +38,9 @@ pub struct ClusterProgress {
     pub newest_index: u64,
     /// When this information expires, in local time. `None` if there are no other nodes.
     pub valid_until_ns: Option<u64>,
-    /// The index of the metadata that this was derived from, if the process had yet to hold the lease. That
-    /// metadata may have been rolled back, so this information also expires when newer metadata arrives.
+    /// The index of the metadata that this was derived from, if it may have been rolled back because the
+    /// process had yet to hold the lease, or was long behind a peer's. This information then also expires
+    /// when newer metadata arrives.
     pub unconfirmed_index: Option<u64>,
     /// The nodes that are known to lack writes, each with a lower bound on the timestamps of those writes.
     pub oldest_missing: Vec<(NodeId, u64)>,

@@ -63,6 +63,11 @@ pub(super) struct Member {
     pub snapshot: Option<Snapshot>,
     /// The snapshot of the tracker's previous step, if the node was `Fresh` then.
     pub previous: Option<Snapshot>,
+    /// The node's metadata index in that step.
+    previous_index: u64,
+    /// The last snapshot, up to `previous`, of which the tracker knew every shard and owner. A replica that
+    /// it has learned of since was compared with no later one.
+    pub understood: Option<Snapshot>,
     /// When the first status of the node's current incarnation arrived.
     pub incarnation_ns: u64,
     /// When the last request failed, unless a later one succeeded.
@@ -162,6 +167,17 @@ impl Member {
         } else {
             Contact::Awaited
         };
+    }
+
+    /// Ends a step that used the metadata at `index`.
+    pub(super) fn finish_step(&mut self, index: u64) {
+        let snapshot = self.fresh_snapshot();
+        if self.index() <= index || snapshot.is_none() {
+            self.understood = snapshot;
+        } else if self.previous_index <= index || self.previous.is_none() {
+            self.understood = self.previous;
+        }
+        (self.previous, self.previous_index) = (snapshot, self.index());
     }
 
     pub(super) fn is_returning(&self, now_ns: u64) -> bool {

@@ -32,8 +32,8 @@ use crate::cores::{Availability, ClusterProgress, RepairRequest, ReplicaHealth};
 use limits::RepairLimits;
 use member::{Contact, Member};
 use owners::Owner;
+use replica::{LAG_MAX_NS, Step, TrackedReplica, Verdict};
 pub(crate) use replica::{RebuildCause, Repair};
-use replica::{Step, TrackedReplica, Verdict};
 
 /// A response without a warning contains the writes that a reachable owner had this long before.
 pub(crate) const VISIBLE_AFTER_NS: u64 = 5_000_000_000;
@@ -304,8 +304,23 @@ impl Tracker {
         plan.is_urgent |= self.fresh_statuses().any(|status| !status.is_complete);
         plan.is_urgent |=
             self.members.values().any(|it| it.snapshot.is_none() && it.is_returning(step.now_ns));
-        self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());
+        self.members.values_mut().for_each(|member| member.finish_step(self.meta.index));
+        self.allow_for_unknown_shards(&mut plan.progress, step.now_ns);
         plan
+    }
+
+    /// A replica counts as current unless the progress lists it, which it cannot for a shard that only a peer
+    /// knows yet. If such a shard may be old, the progress therefore expires when newer metadata arrives.
+    fn allow_for_unknown_shards(&self, progress: &mut ClusterProgress, now_ns: u64) {
+        for member in self.members.values().filter(|it| it.previous.is_some() && it.index() > self.meta.index)
+        {
+            match member.understood.map(|it| it.requested_ns).filter(|ns| now_ns <= ns + LAG_MAX_NS) {
+                Some(ns) => {
+                    progress.valid_until_ns = progress.valid_until_ns.min(Some(ns + VISIBLE_AFTER_NS))
+                }
+                None => progress.unconfirmed_index = Some(self.meta.index),
+            }
+        }
     }
 
     /// Lists the nodes whose writes a query must return, and those that have just restarted.

@@ -19,7 +19,7 @@ use super::unshared::Unshared;
 use crate::cores::{ClusterProgress, RepairRequest};
 
 /// A replica is not current unless it has everything that its peers had this long ago. It allows two polls.
-const LAG_MAX_NS: u64 = 2_500_000_000;
+pub(super) const LAG_MAX_NS: u64 = 2_500_000_000;
 
 /// How long missing batches may take to arrive before they are fetched: if no node has them queued, and if
 /// one does. Hints are cheaper for the source than a flush and an export.
@@ -118,6 +118,8 @@ pub(super) struct TrackedReplica {
     pub corruption: Option<Corruption>,
     pub unshared: Option<Unshared>,
     backlogs: BTreeMap<NodeId, Backlog>,
+    /// Whether the replica has been evaluated since its owners last changed.
+    is_compared: bool,
     round: Option<Round>,
     failures: u32,
     retry_at_ns: u64,
@@ -138,6 +140,7 @@ impl TrackedReplica {
             corruption: None,
             unshared: None,
             backlogs: BTreeMap::new(),
+            is_compared: false,
             round: None,
             failures: 0,
             retry_at_ns: 0,
@@ -150,6 +153,7 @@ impl TrackedReplica {
         self.backlogs.retain(|node, _| info.has_replica_on(*node));
         // The replica may have been removed and added again since the last step.
         self.is_copied &= info.epoch == self.info.epoch;
+        self.is_compared = false;
         (self.info, self.round, self.joined_ns, self.retry_at_ns) = (info, None, None, 0);
     }
 
@@ -189,6 +193,7 @@ impl TrackedReplica {
     pub(super) fn evaluate(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Verdict {
         let peers = || owners.iter().filter(|owner| owner.node != local.node);
         peers().for_each(|peer| self.update_backlog(local, peer));
+        self.is_compared = true;
         if local.is_joining && self.is_repair_running && !self.is_copied {
             // Thousands of copies may be queued. The end of each activates its replica again.
             return Verdict::default();
@@ -264,7 +269,8 @@ impl TrackedReplica {
         };
         let latest = |caught_up_with| Backlog { state: Rc::clone(peer.state), snapshot, caught_up_with };
         let backlog = match backlog {
-            None => latest(peer.member.previous),
+            None if self.is_compared => latest(peer.member.previous),
+            None => latest(peer.member.previous.and(peer.member.understood)),
             Some(backlog) if local.has_all_of(&backlog.state) => latest(Some(backlog.snapshot)),
             // The peer has lost an import in a rebuild.
             Some(backlog) if !peer.state.imports.contains_all(&backlog.state.imports) => {

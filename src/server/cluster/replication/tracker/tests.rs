@@ -84,10 +84,15 @@ impl Cluster {
 
     /// Polls every node a second after the last step, runs a step, and applies the advances.
     fn step(&mut self) -> Plan {
+        self.step_with(&self.meta.clone())
+    }
+
+    /// Like [`step`](Self::step), on a node that has only the metadata `local`.
+    fn step_with(&mut self, local: &ClusterMeta) -> Plan {
         self.now_ns += SECOND;
         for (id, node) in (1..).map(NodeId).zip(&self.nodes) {
             let status = node.incarnation.map(|incarnation| ReplicationStatus {
-                index: self.meta.index,
+                index: if id == LOCAL { local.index } else { self.meta.index },
                 members: self.meta.nodes.iter().map(|node| node.id).collect(),
                 clock: 100,
                 promise: node.promise,
@@ -101,7 +106,7 @@ impl Cluster {
             });
             self.tracker.record(id, status, self.now_ns, self.now_ns + 1);
         }
-        let mut evaluation = self.tracker.begin_step(&self.meta, self.now_ns + 2);
+        let mut evaluation = self.tracker.begin_step(local, self.now_ns + 2);
         while self.tracker.evaluate(&mut evaluation, 1) {}
         let plan = self.tracker.finish_step(evaluation);
         for (.., advance) in &plan.advances {
@@ -314,6 +319,24 @@ fn progress_depends_on_its_metadata_until_the_node_has_held_the_lease() {
     assert_eq!(cluster.step().progress.unconfirmed_index, Some(cluster.meta.index));
     cluster.tracker.record_lease();
     assert_eq!(cluster.step().progress.unconfirmed_index, None);
+}
+
+#[test]
+fn replica_of_a_shard_that_the_node_learns_of_late_is_not_current_without_its_writes() {
+    for (seconds_behind, is_late) in [(1, false), (10, true)] {
+        let mut cluster = Cluster::new(2);
+        let before =
+            ClusterMeta { index: cluster.meta.index - 1, databases: Vec::new(), ..cluster.meta.clone() };
+        cluster.tracker = Tracker::new(LOCAL);
+        cluster.tracker.record_lease();
+        cluster.meta.index -= 1;
+        cluster.step_with(&before);
+        cluster.meta.index += 1;
+        cluster.nodes[0].state = ReplicaState::default();
+        let plans = Vec::from_iter((0..seconds_behind).map(|_| cluster.step_with(&before)));
+        assert_eq!(plans[seconds_behind - 1].progress.unconfirmed_index, is_late.then_some(before.index));
+        assert_eq!(cluster.steps(1).0, u64::from(is_late));
+    }
 }
 
 #[test]
