@@ -374,6 +374,10 @@ impl TrackedReplica {
     ) -> Option<Repair> {
         let others = || owners.iter().filter(|owner| !owner.is_joining);
         if !self.is_copied {
+            // Owners that were rolled back cannot replace this replica, nor copy it while it is corrupt.
+            if let Some(repair) = self.corruption.as_ref().and_then(|found| found.give_up(local, owners)) {
+                return Some(repair);
+            }
             let sources = others().filter(|owner| owner.is_sound_source());
             return self
                 .rotate(sources.map(|owner| Repair::Rebuild(owner.node, RebuildCause::Joining)).collect());

@@ -389,6 +389,25 @@ fn unreadable_rows_are_given_up_only_after_the_report_and_the_last_hint() {
 }
 
 #[test]
+fn corrupt_copy_is_salvaged_if_its_source_was_rolled_back() {
+    let mut cluster = Cluster::new(2);
+    let shard = cluster.shard().id;
+    let replica = cluster.tracker.replicas.get_mut(&shard).expect("the replica is not tracked");
+    replica
+        .info
+        .owners
+        .iter_mut()
+        .filter(|it| it.node == LOCAL)
+        .for_each(|it| it.state = OwnerState::Joining);
+    cluster.nodes[0].state = ReplicaState { is_corrupt: true, watermark: 20, ..up_to(20) };
+    cluster.promise(20);
+    for expected in [Repair::ReportLoss, Repair::Salvage(NodeId(2))] {
+        assert_eq!(cluster.steps(2).1, [expected]);
+        cluster.tracker.finish_repair(shard, true, cluster.now_ns);
+    }
+}
+
+#[test]
 fn replica_is_stale_for_a_reader_that_reaches_an_owner_that_it_does_not() {
     let mut cluster = Cluster::new(2);
     cluster.steps(3);
