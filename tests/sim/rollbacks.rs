@@ -11,7 +11,7 @@ use tidemark_meta::codec::{decode_meta, encode_meta};
 
 use crate::anti_entropy::{owners, sleep};
 use crate::cluster::{World, with_large_stack};
-use crate::field_types::accepts;
+use crate::field_types::{accepts, cells};
 use crate::outages::{node, start_stable_cluster};
 use crate::repair::{data_files, simulate_cluster};
 use crate::stale_reads::warnings;
@@ -377,5 +377,31 @@ fn all_nodes_take_the_newer_type_after_a_write_with_an_unconfirmed_one() {
             assert!(!accepts(&node(&world, index), 0, "m v=4 4").await);
             assert!(accepts(&node(&world, index), 0, "m v=true 4").await);
         }
+    });
+}
+
+#[test]
+fn metadata_from_before_a_replica_arrived_does_not_discard_its_wal() {
+    simulate_cluster(async |world| {
+        let start = async |index| world.start(index, 1).await.expect("failed to start the node");
+        let run = async |statement| node(&world, 0).query(0, statement).await.expect("the statement failed");
+        start(0).await;
+        run("CREATE DATABASE db WITH REPLICATION 1 NAME rp").await;
+        assert!(accepts(&node(&world, 0), 0, "m v=1i 1").await);
+        start(1).await;
+        sleep(&world, 2).await;
+        let snapshot = world.disk(1).durable_copy();
+        run("ALTER RETENTION POLICY rp ON db REPLICATION 2").await;
+        sleep(&world, 30).await;
+        world.kill(0, false);
+        node(&world, 1).write_with_consistency(Consistency::One, 0, "m v=2i 2").await.expect("write failed");
+        world.kill(1, false);
+        // Without the hint, the WAL has the only copy.
+        let is_restored = |path: &str| path.starts_with("journal") || path.starts_with("hints");
+        world.set_disk(1, world.disk(1).with_paths_from(&snapshot, is_restored));
+        start(1).await;
+        start(0).await;
+        sleep(&world, 30).await;
+        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "2i");
     });
 }

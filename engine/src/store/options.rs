@@ -20,8 +20,8 @@ pub enum Placement {
     Elsewhere,
     /// The shard was dropped or moved to another node.
     Gone,
-    /// The shard is newer than this node's cluster metadata. Its rows are written to files, where its future
-    /// owner will find them.
+    /// This node's cluster metadata may be too old to place the shard here. Its rows are written to files,
+    /// where its future owner will find them.
     Unknown,
 }
 

@@ -202,7 +202,12 @@ pub(crate) async fn open<D: Disk>(
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
-    let mut options = store_options(&cores, &cluster_meta, store_setup, retained.clone());
+    let mut kept = retained.clone();
+    if !is_current {
+        // The node may have become an owner of any of them since.
+        kept.extend(cluster_meta.live_shards().map(|(group, shard)| (group.id, shard.id)));
+    }
+    let mut options = store_options(&cores, &cluster_meta, store_setup, kept);
     let is_last_node = cluster_meta.nodes.len() < 2
         && disk.list("").await?.iter().any(|entry| entry.name == VERSIONS_MARKER);
     cores.set_needs_versions(is_last_node || cluster_meta.nodes.len() > 1);
@@ -287,11 +292,12 @@ impl<D: Disk> Core<D> {
     }
 }
 
+/// The WAL's rows for the shards in `kept` are saved even if `meta` does not place them on this node.
 fn store_options(
     cores: &Cores,
     meta: &ClusterMeta,
     setup: StoreSetup,
-    retained: BTreeSet<(ShardGroupId, ShardId)>,
+    kept: BTreeSet<(ShardGroupId, ShardId)>,
 ) -> StoreOptions {
     let placements = cores.placements(meta);
     let (this_core, core_count, last_shard) = (cores.this(), cores.count(), ShardId(meta.last_shard_id));
@@ -311,7 +317,7 @@ fn store_options(
             Some(_) => Placement::Elsewhere,
             // The metadata is too old to know this shard, and its rows were acknowledged, so keep them.
             None if shard.shard > last_shard => Placement::Unknown,
-            None if retained.contains(&(shard.group, shard.shard)) => Placement::Unknown,
+            None if kept.contains(&(shard.group, shard.shard)) => Placement::Unknown,
             None => Placement::Gone,
         }),
         is_type_authority: Rc::new(move |group| type_authority_core(group, core_count) == this_core),
