@@ -342,6 +342,16 @@ pub enum SchemaQueryKind {
     Cost,
     /// One page of series keys or tag values. The limit does not apply.
     Page(PageRequest),
+    /// Like `Schema`, but including [`MARKER_FIELD`](tidemark_model::MARKER_FIELD) and the series that have
+    /// no other field. Other nodes accept it from feature level 6.
+    StoredSchema,
+}
+
+impl SchemaQueryKind {
+    /// Returns whether the reply is a [`SchemaQueryReply::Schema`].
+    pub fn is_schema(&self) -> bool {
+        matches!(self, Self::Schema | Self::StoredSchema)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -149,7 +149,7 @@ impl DataSource for FakeSource {
                     values.dedup();
                     SchemaQueryReply::TagValues(values)
                 }
-                SchemaQueryKind::Schema => SchemaQueryReply::Schema(
+                SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => SchemaQueryReply::Schema(
                     names
                         .into_iter()
                         .map(|name| {

@@ -209,7 +209,7 @@ impl DataSource for MemorySource {
             SchemaQueryKind::Measurements => {
                 SchemaQueryReply::Measurements(schemas.into_iter().map(|schema| schema.measurement).collect())
             }
-            SchemaQueryKind::Schema => SchemaQueryReply::Schema(schemas),
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => SchemaQueryReply::Schema(schemas),
             // Returning more series than requested is allowed.
             SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
                 self.series_lookups.update(|count| count + 1);

@@ -461,7 +461,7 @@ impl DataSource for FanOut {
         };
         self.replies.add(&replies)?;
         let is_of_one = request.measurements.as_ref().is_some_and(|names| names.len() == 1);
-        if request.kind == SchemaQueryKind::Schema && replies.len() > 1 && !is_of_one {
+        if request.kind.is_schema() && replies.len() > 1 && !is_of_one {
             return Ok(Box::pin(self.replies.merge_last(replies)).await?);
         }
         Ok(replies)

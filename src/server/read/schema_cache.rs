@@ -45,6 +45,7 @@ pub(crate) struct SchemaCacheKey {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum LookupKind {
     Schema,
+    StoredSchema,
     /// The schemas of several measurements, whose encoded list takes the place of the name.
     Schemas,
     /// Series keys, with a limit per core.
@@ -102,6 +103,7 @@ impl SchemaCacheKey {
         let kind = match request.kind {
             _ if request.series.is_some() => return None,
             SchemaQueryKind::Schema => LookupKind::Schema,
+            SchemaQueryKind::StoredSchema => LookupKind::StoredSchema,
             SchemaQueryKind::Series => LookupKind::Series(request.limit),
             _ => return None,
         };

@@ -134,6 +134,7 @@ binary_enum!(SchemaQueryKind, "unknown schema query kind", {
     4 => Cost,
     5 => TopSeries { order, rows },
     6 => Page(request),
+    7 => StoredSchema,
 });
 
 binary_struct!(PageRequest { kind, from, bytes_max });

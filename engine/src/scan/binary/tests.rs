@@ -268,6 +268,7 @@ fn schema_queries_and_replies_round_trip() {
     for kind in [
         SchemaQueryKind::Measurements,
         SchemaQueryKind::Schema,
+        SchemaQueryKind::StoredSchema,
         SchemaQueryKind::Series,
         SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
         SchemaQueryKind::Cost,

@@ -103,7 +103,9 @@ impl<'a> CacheReader<'a> {
                     .await
                     .map_or(Ok(()), |_| listing.add_measurement(name));
             }
-            SchemaQueryKind::Schema => self.add_schema(measurement, name, &selection, listing).await?,
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => {
+                self.add_schema(measurement, name, &selection, listing).await?
+            }
             _ => self.add_tag_values(measurement, name, &selection, listing).await?,
         };
         if is_added {
@@ -214,7 +216,7 @@ impl<'a> CacheReader<'a> {
         name: &[u8],
         listing: &mut Listing<'_>,
     ) -> Result<()> {
-        let is_schema = self.query.request.kind == SchemaQueryKind::Schema;
+        let is_schema = self.query.request.kind.is_schema();
         let (mut count, mut previous) = (0, Vec::new());
         while count < listing.series_needed()
             && let Some((&series, rest)) = candidates.split_first()

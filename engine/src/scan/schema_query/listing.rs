@@ -75,7 +75,7 @@ impl<'a> Listing<'a> {
     pub(super) fn new(request: &'a SchemaQuery, budget: &'a Budget) -> Result<Self> {
         let (mut limit, mut tag_keys, mut top) = (limit_of(request), Vec::new(), None);
         match &request.kind {
-            SchemaQueryKind::Schema => limit = usize::MAX,
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => limit = usize::MAX,
             SchemaQueryKind::TagValues { keys } => {
                 tag_keys.extend(BTreeSet::from_iter(keys.iter().map(Vec::as_slice)))
             }
@@ -173,7 +173,7 @@ impl<'a> Listing<'a> {
         let measurement = series_key::measurement(key);
         match self.request.kind {
             SchemaQueryKind::Measurements => self.add_measurement(&measurement),
-            SchemaQueryKind::Schema => {
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => {
                 series_key::tags(key).try_for_each(|(tag, _)| self.add_name(&measurement, (&tag, None)))
             }
             SchemaQueryKind::TagValues { .. } => series_key::tags(key).try_for_each(|(tag, value)| {
@@ -278,7 +278,9 @@ impl<'a> Listing<'a> {
             SchemaQueryKind::Measurements => {
                 SchemaQueryReply::Measurements(Vec::with_capacity(self.items.len()))
             }
-            SchemaQueryKind::Schema => SchemaQueryReply::Schema(Vec::with_capacity(self.groups.len())),
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => {
+                SchemaQueryReply::Schema(Vec::with_capacity(self.groups.len()))
+            }
             SchemaQueryKind::TagValues { .. } => {
                 SchemaQueryReply::TagValues(Vec::with_capacity(self.items.len()))
             }

@@ -83,7 +83,7 @@ impl<'a> SchemaReader<'a> {
         let catalog_use = if is_few { CatalogUse::Lookups } else { CatalogUse::Whole };
         // These queries learn from a file's catalog whether it can add anything, and most files cannot.
         let goes_by_catalog =
-            matches!(self.request.kind, SchemaQueryKind::Measurements | SchemaQueryKind::Schema);
+            self.request.kind == SchemaQueryKind::Measurements || self.request.kind.is_schema();
         let mut exhausted_catalogs = BTreeSet::new();
         while !files.is_empty() && !self.has_found_all(listing) {
             let candidates = if goes_by_catalog { &files[..1] } else { files };
@@ -114,7 +114,7 @@ impl<'a> SchemaReader<'a> {
         catalog: &Catalog,
         listing: &mut Listing<'_>,
     ) -> Result<bool> {
-        let (is_schema, cost) = (self.request.kind == SchemaQueryKind::Schema, self.matcher.cost());
+        let (is_schema, cost) = (self.request.kind.is_schema(), self.matcher.cost());
         let mut is_sufficient = true;
         for name in self.named_or(catalog.names_with(&self.name_prefixes)) {
             cost.charge(self.yield_budget, 2 * NAME_NS).await;
@@ -200,7 +200,7 @@ impl<'a> SchemaReader<'a> {
         }
         let shards = std::slice::from_ref(shard);
         let sources = Sources::open_for_scan(shards, name, TimeRange::ALL, Vec::new(), self.budget).await?;
-        if self.request.kind == SchemaQueryKind::Schema {
+        if self.request.kind.is_schema() {
             return self.add_file_schema(&sources, name, listing).await;
         }
         if let Some(prefixes) = self.value_prefixes.as_ref().filter(|_| !sources.has_tombstones()) {

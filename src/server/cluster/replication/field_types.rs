@@ -335,7 +335,7 @@ pub(super) async fn stored_fields(
             measurements: Some(measurements.iter().copied().cloned().collect()),
             time: TimeRange::ALL,
             series: None,
-            kind: SchemaQueryKind::Schema,
+            kind: SchemaQueryKind::StoredSchema,
             limit: 0,
             budget_bytes: SCHEMA_BYTES_MAX,
         };
