@@ -36,6 +36,8 @@ impl Cache {
             }
         });
         if is_changed {
+            let is_marker = |layout: &u32| index.layouts()[*layout as usize].is_marker();
+            self.marker_layouts.extend(new_layouts.into_values().flatten().filter(is_marker));
             self.replace_rows(position, old_layouts, retained);
         }
     }

@@ -49,6 +49,7 @@ mod row_stats;
 
 use std::ops::AddAssign;
 
+use hashbrown::HashSet;
 use tidemark_memory::Reservation;
 use tidemark_model::TimeRange;
 use tidemark_model::point::{copy_values, value_length};
@@ -99,6 +100,8 @@ pub struct Cache {
     /// Row counts by row layout position. Shorter than the index's layout list if the newest layouts have no
     /// rows in this generation.
     layout_rows: Vec<u64>,
+    /// The row layouts that [are those of markers](RowLayout::is_marker).
+    marker_layouts: HashSet<RowLayoutPosition>,
     time_min: i64,
     time_max: i64,
     /// Minimum and maximum version of the inserted batches.
@@ -116,7 +119,10 @@ pub struct Cache {
 /// Series and row layouts that got their first row in a generation.
 #[derive(Debug, Default)]
 pub(crate) struct FirstSeen {
+    /// Those that got their first row that is not a marker.
     pub series: Vec<SeriesIndex>,
+    /// Those whose first row is a marker.
+    pub marker_series: Vec<SeriesIndex>,
     pub layouts: Vec<RowLayoutPosition>,
 }
 
@@ -136,13 +142,13 @@ struct RowList {
     tail_bytes: u32,
     /// Offset of the last row within the last chunk.
     last_row: u32,
-    /// The row count. The top bit is set if rows are out of order or repeat a timestamp.
+    /// The row count, and the flags [`OUT_OF_ORDER`] and [`ONLY_MARKERS`].
     rows: u32,
 }
 
 impl RowList {
     fn rows(&self) -> usize {
-        (self.rows & !OUT_OF_ORDER) as usize
+        (self.rows & !(OUT_OF_ORDER | ONLY_MARKERS)) as usize
     }
 
     fn is_out_of_order(&self) -> bool {
@@ -156,6 +162,10 @@ impl RowList {
 
 /// Flag in `RowList::rows` that marks a list whose timestamps are not strictly increasing.
 const OUT_OF_ORDER: u32 = 1 << 31;
+/// Flag in `RowList::rows` that marks a list whose rows are all markers.
+const ONLY_MARKERS: u32 = 1 << 30;
+// A row has a header and a value, so the row count stays below the flags.
+const _: () = assert!(CACHE_GENERATION_BYTES_MAX / (ROW_HEADER_MIN as u64 + 1) < ONLY_MARKERS as u64);
 /// Flag in a chunk's "bytes used" field that marks a long chunk.
 const LONG_CHUNK_FLAG: u32 = 1 << 31;
 
@@ -175,6 +185,7 @@ pub(crate) struct BatchPositions {
     series: Vec<SeriesIndex>,
     /// Each row layout's position and field count.
     layouts: Vec<(RowLayoutPosition, u32)>,
+    marker_layouts: Vec<RowLayoutPosition>,
     /// Number of series in the index.
     index_len: usize,
 }
@@ -184,10 +195,12 @@ impl BatchPositions {
     pub(crate) fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.resolve_positions(batch);
         let layouts = (0..batch.layout_count() as u32).map(|at| batch.layout(at));
-        let layouts = layouts
+        let layouts: Vec<_> = layouts
             .map(|layout| (index.find_or_insert_layout(layout), layout.field_count() as u32))
             .collect();
-        Self { series, layouts, index_len: index.len() }
+        let positions = layouts.iter().map(|(position, _)| *position);
+        let marker_layouts = positions.filter(|at| index.layouts()[*at as usize].is_marker()).collect();
+        Self { series, layouts, marker_layouts, index_len: index.len() }
     }
 
     /// Returns the index position of entry `series` of the batch's series table.
@@ -249,6 +262,7 @@ impl Cache {
             row_count: 0,
             series_count: 0,
             layout_rows: Vec::new(),
+            marker_layouts: HashSet::new(),
             time_min: i64::MAX,
             time_max: i64::MIN,
             version_range: None,
@@ -303,7 +317,8 @@ impl Cache {
     /// Returns the memory in use in bytes, excluding the active index.
     pub fn bytes(&self) -> u64 {
         let tables = self.batch_versions.capacity() * size_of::<Version>()
-            + self.layout_rows.capacity() * size_of::<u64>();
+            + self.layout_rows.capacity() * size_of::<u64>()
+            + self.marker_layouts.allocation_size();
         self.page_bytes + self.lists.bytes() + tables as u64
     }
 
@@ -329,12 +344,13 @@ impl Cache {
         TimeRange::new(self.time_min, self.time_max.saturating_add(1))
     }
 
-    /// Returns whether every series and row layout of the batch already has rows in this generation.
+    /// Returns whether every series of the batch already has values in this generation, and every row layout
+    /// has rows.
     pub(crate) fn has_all_series_and_layouts(&self, positions: &BatchPositions) -> bool {
-        let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
+        let has_values = |position| position != NO_POSITION && self.has_values(position);
         let layout_has_rows = |&(layout, _): &(RowLayoutPosition, u32)| self.layout_row_count(layout) > 0;
         positions.layouts.iter().all(layout_has_rows)
-            && positions.series.iter().all(|&position| has_rows(position))
+            && positions.series.iter().all(|&position| has_values(position))
     }
 
     /// Returns whether the batches fit even if every row needs a new chunk.
@@ -378,7 +394,8 @@ impl Cache {
         batch_number: u64,
     ) -> InsertCounts {
         let mut inserted = InsertCounts::default();
-        let BatchPositions { series, layouts, index_len } = positions;
+        let BatchPositions { series, layouts, marker_layouts, index_len } = positions;
+        self.marker_layouts.extend(marker_layouts);
         if self.lists.len() < *index_len {
             self.lists.grow_to(*index_len);
         }
@@ -478,9 +495,17 @@ impl Cache {
         }
         list.last_row = list.tail_used;
         list.tail_used += length as u32;
+        if is_first || list.rows & ONLY_MARKERS != 0 {
+            if !self.marker_layouts.contains(&layout) {
+                list.rows &= !ONLY_MARKERS;
+                self.first_seen.series.push(position);
+            } else if is_first {
+                list.rows |= ONLY_MARKERS;
+                self.first_seen.marker_series.push(position);
+            }
+        }
         if is_first {
             self.series_count += 1;
-            self.first_seen.series.push(position);
         } else if timestamp <= list.last_time {
             list.rows |= OUT_OF_ORDER;
             if list.has_long_tail() && list.last_row as usize > LONG_HEADER_BYTES {
@@ -596,6 +621,12 @@ impl Cache {
     #[inline]
     pub(crate) fn row_count(&self, position: SeriesIndex) -> usize {
         self.lists.get(position).map_or(0, RowList::rows)
+    }
+
+    /// Returns whether a series has a row that is not a marker.
+    #[inline]
+    pub(crate) fn has_values(&self, position: SeriesIndex) -> bool {
+        self.lists.get(position).is_some_and(|list| list.rows() > 0 && list.rows & ONLY_MARKERS == 0)
     }
 
     /// Deletes the rows of a series within `time` and returns their count. If `before` is set, only rows with

@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 use tidemark_memory::Reservation;
-use tidemark_model::{FieldType, series_key};
+use tidemark_model::{FieldType, MARKER_FIELD, series_key};
 
 use super::catalog::CatalogState;
 use super::order::{Keys, sort_by_key, update_order};
@@ -60,6 +60,11 @@ pub(crate) struct RowLayout {
 }
 
 impl RowLayout {
+    /// Returns whether its only field is [`MARKER_FIELD`].
+    pub(crate) fn is_marker(&self) -> bool {
+        matches!(&self.fields[..], [field] if field.name == MARKER_FIELD)
+    }
+
     pub(crate) fn field_refs(&self) -> impl Iterator<Item = (FieldType, &[u8])> {
         self.fields.iter().map(|field| (field.field_type, field.name.as_slice()))
     }
@@ -90,6 +95,8 @@ pub struct ActiveIndex {
     /// delete.
     series_seen: Vec<u64>,
     layouts_seen: Vec<u64>,
+    /// Takes the place of `series_seen` for markers, so that the first value after them counts as a change.
+    marker_series_seen: Vec<u64>,
     /// Set once only readers keep the index alive.
     pub(crate) pinned_charge: Option<Reservation>,
 }
@@ -187,6 +194,7 @@ impl ActiveIndex {
             + self.layout_bytes
             + (self.layout_positions.allocation_size() + self.layouts_by_measurement.allocation_size()) as u64
             + ((self.series_seen.capacity() + self.layouts_seen.capacity()) * 8) as u64
+            + (self.marker_series_seen.capacity() * 8) as u64
     }
 
     #[inline]
@@ -364,10 +372,17 @@ impl ActiveIndex {
         Some(position)
     }
 
-    /// Records that a series has rows. Returns true if this is its first row since the index was created or
+    /// Records that a series has values. Returns true if this is its first since the index was created or
     /// `clear_seen` was called.
     pub(crate) fn mark_series_seen(&mut self, position: SeriesIndex) -> bool {
         set_bit(&mut self.series_seen, position)
+    }
+
+    /// Like [`mark_series_seen`](Self::mark_series_seen) for a marker. Returns false if the series has values.
+    pub(crate) fn mark_marker_series_seen(&mut self, position: SeriesIndex) -> bool {
+        let word = self.series_seen.get(position as usize / 64);
+        word.is_none_or(|word| word >> (position % 64) & 1 == 0)
+            && set_bit(&mut self.marker_series_seen, position)
     }
 
     /// Records that a row layout has rows. Returns true if this is its first row since the index was created
@@ -380,6 +395,7 @@ impl ActiveIndex {
     pub(crate) fn clear_seen(&mut self) {
         self.series_seen.fill(0);
         self.layouts_seen.fill(0);
+        self.marker_series_seen.fill(0);
     }
 
     pub(crate) fn layouts(&self) -> &[Rc<RowLayout>] {

@@ -329,6 +329,7 @@ pub enum SchemaQueryKind {
     /// Names of measurements that have a matching series.
     Measurements,
     /// Fields with their types, and tag keys, per measurement. Sources without a matching series add nothing.
+    /// It [hides markers](Self::hides_markers).
     Schema,
     /// Series keys.
     Series,
@@ -345,9 +346,20 @@ pub enum SchemaQueryKind {
     /// Like `Schema`, but including [`MARKER_FIELD`](tidemark_model::MARKER_FIELD) and the series that have
     /// no other field. Other nodes accept it from feature level 6.
     StoredSchema,
+    /// Like `Series`, but it [hides markers](Self::hides_markers). Other nodes accept it from feature level 6.
+    ValueSeries,
 }
 
 impl SchemaQueryKind {
+    /// Returns whether the query ignores [`MARKER_FIELD`](tidemark_model::MARKER_FIELD), and the series that
+    /// have no other field. These are the queries on which the result of a `SELECT` depends.
+    pub fn hides_markers(&self) -> bool {
+        matches!(
+            self,
+            Self::Schema | Self::ValueSeries | Self::TopSeries { order: SeriesOrder::TagSets(_), .. }
+        )
+    }
+
     /// Returns whether the reply is a [`SchemaQueryReply::Schema`].
     pub fn is_schema(&self) -> bool {
         matches!(self, Self::Schema | Self::StoredSchema)

@@ -70,23 +70,24 @@ impl<'a> TopSeries<'a> {
         self.selected.len() >= self.count_max
     }
 
-    /// Adds a series if it is among the first `count_max` so far, evicting the last one if necessary.
-    pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
+    /// Returns the sort key of a series if offering it would change the result.
+    pub(crate) fn place_of(&self, key: &[u8]) -> Option<SortKey> {
         if let Some(rows) = &self.row_filter
-            && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
+            && matches!(rows.match_series(&|name| series_key::tag_value(key, name)), SeriesMatch::None)
         {
-            return Ok(());
+            return None;
         }
-        let sort_key = self.sort_key(&key);
+        let sort_key = self.sort_key(key);
         let is_past_limit =
             self.is_full() && self.selected.last_key_value().is_none_or(|(last, _)| *last < sort_key);
-        if is_past_limit {
-            return Ok(());
-        }
+        let is_taken = || self.selected.get(&sort_key).is_some_and(|other| **other <= *key);
+        (!is_past_limit && !is_taken()).then_some(sort_key)
+    }
+
+    /// Adds a series if it is among the first `count_max` so far, evicting the last one if necessary.
+    pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
+        let Some(sort_key) = self.place_of(&key) else { return Ok(()) };
         if let Some(other) = self.selected.get(&sort_key) {
-            if *other <= key {
-                return Ok(());
-            }
             self.budget.release(entry_bytes(&sort_key, other));
         }
         self.budget.reserve(entry_bytes(&sort_key, &key))?;

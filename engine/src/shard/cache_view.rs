@@ -132,6 +132,11 @@ impl CacheView {
         sealed + self.hot.borrow().row_count(position)
     }
 
+    /// Returns whether a series has a cached row that is not a marker.
+    pub(crate) fn has_values(&self, position: SeriesIndex) -> bool {
+        self.caches().any(|cache| cache.borrow().has_values(position))
+    }
+
     /// Returns the selected rows of a series, sorted and deduplicated, or `None` if there are none. Yields
     /// periodically, and ignores changes that are made meanwhile.
     pub async fn read(

@@ -456,7 +456,8 @@ impl<D: Disk> Shard<D> {
         // Each generation starts empty, so a series that is new to the generation usually has rows in files
         // already. Only the index knows whether the series is new to the shard.
         let mut is_new = false;
-        let mut mark_seen = |FirstSeen { series, layouts }| {
+        let mut mark_seen = |FirstSeen { series, marker_series, layouts }| {
+            marker_series.into_iter().for_each(|position| is_new |= index.mark_marker_series_seen(position));
             series.into_iter().for_each(|position| is_new |= index.mark_series_seen(position));
             layouts.into_iter().for_each(|position| is_new |= index.mark_layout_seen(position));
         };

@@ -1,6 +1,7 @@
 //! Checks that schema queries reuse earlier work, and that this never makes a result stale.
 
 mod catalogs;
+mod markers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::Result;
@@ -17,7 +18,7 @@ use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
 
 use futures_lite::future::block_on;
 use tidemark_model::point::put_value;
-use tidemark_model::{FieldType, TimeRange, Value, series_key};
+use tidemark_model::{FieldType, MARKER_FIELD, TimeRange, Value, series_key};
 
 use crate::support::{SECOND, open, options, register_types, run, run_until_idle};
 
@@ -106,15 +107,26 @@ impl Fixture {
     }
 
     fn write(&mut self, week: u64, keys: impl IntoIterator<Item = String>, field: &str) -> Result<()> {
+        self.write_at(week, week as i64, keys, field.as_bytes())
+    }
+
+    /// The model knows only the week, not `time`.
+    fn write_at(
+        &mut self,
+        week: u64,
+        time: i64,
+        keys: impl IntoIterator<Item = String>,
+        field: &[u8],
+    ) -> Result<()> {
         let (mut builder, mut value) = (BatchBuilder::new(), Vec::new());
         put_value(&mut value, &Value::Integer(1));
         let mut layouts = BTreeMap::new();
         for key in keys.into_iter().map(String::into_bytes) {
             let series = builder.add_series(series_key::hash(&key), &key);
-            let fields = [(FieldType::Integer, field.as_bytes())].into_iter();
+            let fields = [(FieldType::Integer, field)].into_iter();
             let layout = layouts.entry(series_key::measurement(&key).into_owned());
             let layout = *layout.or_insert_with_key(|name| builder.add_layout(name, fields));
-            builder.add_row(series, layout, week as i64, &value);
+            builder.add_row(series, layout, time, &value);
             self.values.insert((key, week, field.into()));
         }
         let ShardRef { shard, group } = shard(week);
@@ -151,6 +163,7 @@ impl Fixture {
         for (key, week, field) in &self.values {
             let name = series_key::measurement(key).into_owned();
             if request.time.contains(*week as i64)
+                && !(request.kind.hides_markers() && field == MARKER_FIELD)
                 && matches(request.series.as_ref(), key)
                 && request.measurements.iter().all(|names| names.contains(&name))
             {
@@ -162,11 +175,14 @@ impl Fixture {
         let all = by_name.into_iter();
         match &request.kind {
             Measurements => SchemaQueryReply::Measurements(all.map(|(name, _)| name).take(limit).collect()),
-            Schema => SchemaQueryReply::Schema(Vec::from_iter(all.map(|(measurement, (keys, fields))| {
-                let tags = keys.iter().flat_map(|key| series_key::tags(key)).map(|(tag, _)| tag.into_owned());
-                let tag_keys = Vec::from_iter(BTreeSet::from_iter(tags));
-                MeasurementSchema { measurement, fields: Vec::from_iter(fields), tag_keys }
-            }))),
+            Schema | SchemaQueryKind::StoredSchema => {
+                SchemaQueryReply::Schema(Vec::from_iter(all.map(|(measurement, (keys, fields))| {
+                    let tags =
+                        keys.iter().flat_map(|key| series_key::tags(key)).map(|(tag, _)| tag.into_owned());
+                    let tag_keys = Vec::from_iter(BTreeSet::from_iter(tags));
+                    MeasurementSchema { measurement, fields: Vec::from_iter(fields), tag_keys }
+                })))
+            }
             TagValues { keys: listed } => {
                 SchemaQueryReply::TagValues(Vec::from_iter(all.flat_map(|(name, (keys, _))| {
                     let tags = keys.iter().flat_map(|key| series_key::tags(key));

@@ -23,6 +23,7 @@ pub(crate) trait SchemaSource {
     fn all_policies(&self, database: &str) -> Result<Vec<PolicyName>>;
     fn groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
     fn typed_groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
+    fn series_kind(&self) -> SchemaQueryKind;
     fn query<'a>(
         &'a self,
         policy: &'a PolicyName,
@@ -45,6 +46,10 @@ impl<D: DataSource> SchemaSource for D {
 
     fn typed_groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
         self.typed_ranges(policy, time)
+    }
+
+    fn series_kind(&self) -> SchemaQueryKind {
+        self.value_series_kind()
     }
 
     fn query<'a>(
@@ -127,7 +132,7 @@ impl Catalog<'_> {
         series: Option<TagFilter>,
         time: TimeRange,
     ) -> Result<bool> {
-        let request = self.request(SchemaQueryKind::Series, Some(&stored.schema.measurement), time);
+        let request = self.request(self.source.series_kind(), Some(&stored.schema.measurement), time);
         let reply = self.query(&stored.policy, &SchemaQuery { series, limit: 1, ..request }).await?;
         Ok(matches!(reply, Some(SchemaQueryReply::Series(keys)) if !keys.is_empty()))
     }

@@ -111,7 +111,7 @@ pub(crate) async fn series_keys<D: DataSource>(
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
-    fetch_series_keys(storage, scan, time, SchemaQueryKind::Series, limit, budget_bytes).await
+    fetch_series_keys(storage, scan, time, storage.value_series_kind(), limit, budget_bytes).await
 }
 
 async fn fetch_series_keys<D: DataSource>(

@@ -130,7 +130,9 @@ impl DataSource for FakeSource {
             names.dedup();
             replies.push(match &request.kind {
                 SchemaQueryKind::Measurements => SchemaQueryReply::Measurements(names),
-                SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
+                SchemaQueryKind::Series
+                | SchemaQueryKind::ValueSeries
+                | SchemaQueryKind::TopSeries { .. } => {
                     let mut keys: Vec<_> =
                         core_series.iter().map(|(key, ..)| key.as_bytes().to_vec()).collect();
                     keys.sort();

@@ -18,7 +18,7 @@ use tidemark_engine::scan::request::{
     SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
 use tidemark_engine::task::YieldBudget;
-use tidemark_model::{FieldType, TimeRange, Value, series_key};
+use tidemark_model::{FieldType, MARKER_FIELD, TimeRange, Value, series_key};
 
 use super::batch::{BatchReply, BufferedScan, Read, ReadResult, Reads};
 use super::{ChunkStream, DataSource, PolicyName};
@@ -96,7 +96,8 @@ impl MemorySource {
             .filter(move |(key, _)| series_key::measurement(key).as_ref() == measurement)
     }
 
-    fn schemas(&self, policy: &PolicyName, time: TimeRange) -> Vec<MeasurementSchema> {
+    fn schemas(&self, policy: &PolicyName, time: TimeRange, hides_markers: bool) -> Vec<MeasurementSchema> {
+        let is_listed = |name: &Vec<u8>| !hides_markers || name != MARKER_FIELD;
         let mut schemas: BTreeMap<Vec<u8>, MeasurementSchema> = BTreeMap::new();
         for (key, rows) in self.rows.get(policy).into_iter().flatten() {
             let measurement = series_key::measurement(key).into_owned();
@@ -104,7 +105,7 @@ impl MemorySource {
                 let start = at.div_euclid(SHARD_GROUP_DURATION_NS) * SHARD_GROUP_DURATION_NS;
                 TimeRange::new(start, start.saturating_add(SHARD_GROUP_DURATION_NS)).overlaps(&time)
             };
-            if !rows.keys().any(|at| is_in_overlapping_group(*at)) {
+            if !rows.iter().any(|(at, fields)| is_in_overlapping_group(*at) && fields.keys().any(is_listed)) {
                 continue;
             }
             let schema = schemas.entry(measurement.clone()).or_default();
@@ -113,7 +114,7 @@ impl MemorySource {
                 schema.tag_keys.push(name.into_owned());
             }
             for (_, fields) in rows.iter().filter(|(at, _)| is_in_overlapping_group(**at)) {
-                for (name, value) in fields {
+                for (name, value) in fields.iter().filter(|(name, _)| is_listed(name)) {
                     schema.fields.push((name.clone(), value.field_type()));
                 }
             }
@@ -201,7 +202,7 @@ impl DataSource for MemorySource {
         policy: &PolicyName,
         request: &SchemaQuery,
     ) -> Result<Vec<SchemaQueryReply>> {
-        let mut schemas = self.schemas(policy, request.time);
+        let mut schemas = self.schemas(policy, request.time, request.kind.hides_markers());
         if let Some(names) = &request.measurements {
             schemas.retain(|schema| names.contains(&schema.measurement));
         }
@@ -211,7 +212,7 @@ impl DataSource for MemorySource {
             }
             SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => SchemaQueryReply::Schema(schemas),
             // Returning more series than requested is allowed.
-            SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
+            SchemaQueryKind::Series | SchemaQueryKind::ValueSeries | SchemaQueryKind::TopSeries { .. } => {
                 self.series_lookups.update(|count| count + 1);
                 let is_selected =
                     |key: &[u8]| schemas.iter().any(|it| *it.measurement == *series_key::measurement(key));

@@ -5,7 +5,9 @@
 //! or reply per core, and [`super::exec::merge`] merges them.
 
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_engine::scan::request::{
+    ScanChunk, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
+};
 use tidemark_influxql::ast::Measurement;
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
@@ -48,6 +50,12 @@ pub trait DataSource {
     /// Returns whether all nodes send the carries of integer sums that wrap, as of feature level 5.
     fn has_exact_sums(&self) -> bool {
         true
+    }
+
+    /// Returns the query for the keys of the series that a `SELECT` can read. It is
+    /// [`ValueSeries`](SchemaQueryKind::ValueSeries) if there can be markers, as of feature level 6.
+    fn value_series_kind(&self) -> SchemaQueryKind {
+        SchemaQueryKind::Series
     }
 
     /// Resolves a retention policy. An empty name means the database's default. Fails with "database not

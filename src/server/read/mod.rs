@@ -406,6 +406,13 @@ impl DataSource for FanOut {
         self.cores.view().current().supports(Feature::ExactSums)
     }
 
+    fn value_series_kind(&self) -> SchemaQueryKind {
+        match self.cores.view().current().supports(Feature::NonFiniteSamples) {
+            true => SchemaQueryKind::ValueSeries,
+            false => SchemaQueryKind::Series,
+        }
+    }
+
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let meta = self.names();
         let policy = find_policy(&meta, database, retention_policy)?;

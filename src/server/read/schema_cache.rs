@@ -50,7 +50,8 @@ pub(crate) enum LookupKind {
     Schemas,
     /// Series keys, with a limit per core.
     Series(u64),
-    /// Series keys that match a filter, with the limit and the encoded filter.
+    ValueSeries(u64),
+    /// Series keys that match a filter, with the limit, and the encoded kind and filter.
     FilteredSeries(u64, Vec<u8>),
     TagIndex,
     /// The values of this tag key.
@@ -105,6 +106,7 @@ impl SchemaCacheKey {
             SchemaQueryKind::Schema => LookupKind::Schema,
             SchemaQueryKind::StoredSchema => LookupKind::StoredSchema,
             SchemaQueryKind::Series => LookupKind::Series(request.limit),
+            SchemaQueryKind::ValueSeries => LookupKind::ValueSeries(request.limit),
             _ => return None,
         };
         Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), kind })
@@ -117,10 +119,13 @@ impl SchemaCacheKey {
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
     ) -> Option<Self> {
-        let (Some(condition), SchemaQueryKind::Series) = (&request.series, &request.kind) else {
+        let (Some(condition), SchemaQueryKind::Series | SchemaQueryKind::ValueSeries) =
+            (&request.series, &request.kind)
+        else {
             return Self::for_request(request, node, shards);
         };
-        let kind = LookupKind::FilteredSeries(request.limit, encode(condition));
+        let kind =
+            LookupKind::FilteredSeries(request.limit, [encode(&request.kind), encode(condition)].concat());
         let unfiltered = Self::for_request(&SchemaQuery { series: None, ..request.clone() }, node, shards)?;
         Some(Self { kind, ..unfiltered }).filter(|key| key.bytes() <= FILTERED_KEY_BYTES_MAX)
     }

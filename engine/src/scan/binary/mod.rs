@@ -135,6 +135,7 @@ binary_enum!(SchemaQueryKind, "unknown schema query kind", {
     5 => TopSeries { order, rows },
     6 => Page(request),
     7 => StoredSchema,
+    8 => ValueSeries,
 });
 
 binary_struct!(PageRequest { kind, from, bytes_max });

@@ -269,6 +269,7 @@ fn schema_queries_and_replies_round_trip() {
         SchemaQueryKind::Measurements,
         SchemaQueryKind::Schema,
         SchemaQueryKind::StoredSchema,
+        SchemaQueryKind::ValueSeries,
         SchemaQueryKind::Series,
         SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
         SchemaQueryKind::Cost,

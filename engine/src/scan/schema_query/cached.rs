@@ -74,7 +74,10 @@ impl<'a> CacheReader<'a> {
             return Ok(());
         }
         yield_budget.consume(OPEN_NS).await;
-        if matches!(request.kind, SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. }) {
+        if matches!(
+            request.kind,
+            SchemaQueryKind::Series | SchemaQueryKind::ValueSeries | SchemaQueryKind::TopSeries { .. }
+        ) {
             return self
                 .add_series(&self.catalog.sorted_candidates(name, matcher).await, name, listing)
                 .await;
@@ -194,8 +197,12 @@ impl<'a> CacheReader<'a> {
         None
     }
 
+    /// Returns whether a series has rows that the query does not hide.
     fn has_rows(&self, series: SeriesIndex) -> bool {
-        self.cache.row_count(series) > 0
+        match self.query.request.kind.hides_markers() {
+            true => self.cache.has_values(series),
+            false => self.cache.row_count(series) > 0,
+        }
     }
 
     /// Returns whether a series has rows and satisfies the filter.

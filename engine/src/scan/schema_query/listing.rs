@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use tidemark_model::varint::{put_prefixed, take_prefixed};
-use tidemark_model::{FieldType, series_key};
+use tidemark_model::{FieldType, MARKER_FIELD, series_key};
 
 use crate::error::Result;
 use crate::scan::budget::Budget;
@@ -109,7 +109,7 @@ impl<'a> Listing<'a> {
     pub(super) fn series_needed(&self) -> usize {
         match self.request.kind {
             SchemaQueryKind::Measurements => 1,
-            SchemaQueryKind::Series => self.limit,
+            SchemaQueryKind::Series | SchemaQueryKind::ValueSeries => self.limit,
             _ => usize::MAX,
         }
     }
@@ -128,7 +128,7 @@ impl<'a> Listing<'a> {
     pub(super) fn is_done_with(&mut self, measurement: &[u8]) -> bool {
         match self.request.kind {
             SchemaQueryKind::Measurements => !self.lacks(b"", 0, measurement),
-            SchemaQueryKind::Series => {
+            SchemaQueryKind::Series | SchemaQueryKind::ValueSeries => {
                 self.last_if_full().is_some_and(|last| *last < *series_key::escape_measurement(measurement))
             }
             _ => self.ends_before(measurement),
@@ -153,11 +153,27 @@ impl<'a> Listing<'a> {
     }
 
     pub(super) fn lacks_name(&mut self, measurement: &[u8], (name, field_type): SchemaName<'_>) -> bool {
-        self.lacks(measurement, class_of_name(field_type), name)
+        !self.hides((name, field_type)) && self.lacks(measurement, class_of_name(field_type), name)
     }
 
     pub(super) fn add_name(&mut self, measurement: &[u8], (name, field_type): SchemaName<'_>) -> Result<()> {
+        if self.hides((name, field_type)) {
+            return Ok(());
+        }
         self.add(measurement, class_of_name(field_type), name)
+    }
+
+    /// Returns whether a name is that of the marker field, and the query hides it.
+    pub(super) fn hides(&self, (name, field_type): SchemaName<'_>) -> bool {
+        name == MARKER_FIELD && field_type.is_some() && self.request.kind.hides_markers()
+    }
+
+    /// Returns false if the key of a series is known to add nothing.
+    pub(super) fn may_lack_series(&mut self, measurement: &[u8], key: &[u8]) -> bool {
+        if self.request.kind.is_schema() {
+            return series_key::tags(key).any(|(tag, _)| self.lacks_name(measurement, (&tag, None)));
+        }
+        self.top.as_ref().is_none_or(|top| top.place_of(key).is_some())
     }
 
     /// Adds a value of `self.tag_keys[key]`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_model::TimeRange;
+use tidemark_model::{MARKER_FIELD, TimeRange};
 
 use super::file_batch::{CatalogUse, FileBatch, QueryFile};
 use super::listing::{Listing, NAME_NS, Step};
@@ -127,6 +127,7 @@ impl<'a> SchemaReader<'a> {
             // A compaction keeps the name of a measurement whose rows it drops, but none of its fields.
             let is_exact = self.filter.is_none()
                 && catalog.schema_names(name).any(|(_, field_type)| field_type.is_some())
+                && !catalog.schema_names(name).any(|listed| listing.hides(listed))
                 && !file.files[0].may_be_masked(name, self.yield_budget);
             if is_exact && is_schema {
                 for listed in catalog.schema_names(name) {
@@ -209,14 +210,21 @@ impl<'a> SchemaReader<'a> {
             }
             return Ok(());
         }
-        let mut remaining = listing.series_needed();
+        let (mut remaining, hides_markers) = (listing.series_needed(), self.hides_markers_in(&sources));
         let mut stream = sources.series(self.filter, AccessPattern::Oldest).await?;
         while remaining > 0
             && let Some(series) = stream.next(&sources).await?
         {
             match listing.step_at(&series.key) {
                 Step::Visit => {
-                    if sources.has_live_rows(&series).await? {
+                    let is_listed = match hides_markers {
+                        true => {
+                            listing.may_lack_series(name, &series.key)
+                                && Box::pin(sources.has_live_values(&series)).await?
+                        }
+                        false => sources.has_live_rows(&series).await?,
+                    };
+                    if is_listed {
                         listing.add_series(&series.key)?;
                         remaining -= 1;
                     }
@@ -226,6 +234,12 @@ impl<'a> SchemaReader<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the files may have series that the query hides.
+    fn hides_markers_in<D: Disk>(&self, sources: &Sources<D>) -> bool {
+        self.request.kind.hides_markers()
+            && sources.files().any(|(_, listed)| listed.fields().any(|field| field.name == MARKER_FIELD))
     }
 
     /// Adds the matching values of `listing.tag_keys[at]` from files without tombstones.
@@ -267,8 +281,8 @@ impl<'a> SchemaReader<'a> {
         self.filter.is_none() || self.matcher.matches_value(key, value) != Some(false)
     }
 
-    /// Adds the fields and tag keys that a measurement has in one file. The catalog also lists deleted ones,
-    /// so series are visited until the missing ones are confirmed, which usually takes one.
+    /// Adds the fields and tag keys that a measurement has in one file. The catalog also lists deleted and
+    /// hidden ones, so series are visited until the missing ones are confirmed, which usually takes one.
     async fn add_file_schema<D: Disk>(
         &self,
         sources: &Sources<D>,
@@ -276,6 +290,10 @@ impl<'a> SchemaReader<'a> {
         listing: &mut Listing<'_>,
     ) -> Result<()> {
         let Some((file, listed)) = sources.files().next() else { return Ok(()) };
+        let hides_markers = self.hides_markers_in(sources);
+        if hides_markers && listed.fields().all(|field| field.name == MARKER_FIELD) {
+            return Ok(());
+        }
         let dropped = file.dropped_fields(name);
         let fields = listed.fields().filter(|field| !dropped.iter().any(|set| set.contains(&field.name)));
         let fields = fields.map(|field| (field.name.as_slice(), Some(field.field_type)));
@@ -289,7 +307,15 @@ impl<'a> SchemaReader<'a> {
         while let Some(&(_, missing_type)) = missing.last()
             && let Some(series) = stream.next(sources).await?
         {
-            if !sources.has_live_rows(&series).await? {
+            let is_listed = match hides_markers {
+                true => {
+                    self.yield_budget.consume(2 * NAME_NS).await;
+                    (missing_type.is_some() || listing.may_lack_series(name, &series.key))
+                        && Box::pin(sources.has_live_values(&series)).await?
+                }
+                false => sources.has_live_rows(&series).await?,
+            };
+            if !is_listed {
                 continue;
             }
             listing.add_series(&series.key)?;
@@ -302,7 +328,8 @@ impl<'a> SchemaReader<'a> {
                 self.yield_budget.consume(NAME_NS).await;
             }
             while let Some(&last) = missing.last() {
-                if file.tombstones.is_none() && (last.1.is_some() || self.filter.is_none()) {
+                if file.tombstones.is_none() && (last.1.is_some() || self.filter.is_none() && !hides_markers)
+                {
                     listing.add_name(name, last)?;
                 } else if listing.lacks_name(name, last) {
                     break;

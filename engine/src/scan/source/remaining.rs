@@ -1,4 +1,4 @@
-//! Determines which series and fields still have values in files with tombstones.
+//! Determines which series and fields still have values in files with tombstones or markers.
 //!
 //! The result must be exact. Once a measurement's last series is deleted, its fields can be written again
 //! with other types. If a field is listed with several types, queries read it as the type with the highest
@@ -8,14 +8,14 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_model::{FieldType, TimeRange};
+use tidemark_model::{FieldType, MARKER_FIELD, TimeRange};
 
-use super::{Block, BlockData, MatchedSeries, Source, Sources};
+use super::{Block, BlockData, LIST_BLOCK_NS, MatchedSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
 use crate::data::{Rows, versions};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::tsm::FileColumn;
+use crate::tsm::{FileColumn, FileMeasurement};
 
 /// The part of a block that remains after applying tombstones.
 enum BlockRemainder {
@@ -41,6 +41,48 @@ impl<D: Disk> Sources<D> {
             let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listing.blocks {
                 if !matches!(self.remaining(block, &listing.tombstones).await?, BlockRemainder::Nothing) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the series has a row that is neither deleted nor only a marker.
+    pub(crate) async fn has_live_values(&self, series: &MatchedSeries) -> Result<bool> {
+        for location in &series.locations {
+            let (file, columns) = match &self.sources[location.occurrence.source as usize] {
+                Source::File { file, columns, .. } => (file, columns),
+                Source::Cache(cache) if cache.has_values(location.occurrence.position) => return Ok(true),
+                Source::Cache(_) => continue,
+            };
+            let is_value = |name: &[u8]| name != MARKER_FIELD && !versions::is_version_column(name);
+            let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
+            let masks = &listing.tombstones;
+            for block in &listing.blocks {
+                let BlockData::File { entries, at, .. } = &block.data else { continue };
+                self.yield_budget.consume(LIST_BLOCK_NS).await;
+                let (mut has_values, mut has_markers) = (false, false);
+                for summary in file.reader.summaries(&entries[*at as usize])? {
+                    if let Some(column) = columns.column(summary.field).filter(|_| summary.count > 0) {
+                        has_values |= is_value(&column.name);
+                        has_markers |= column.name == MARKER_FIELD;
+                    }
+                }
+                if !has_values || masks.iter().any(|mask| mask.covers_rows(block.time_min, block.time_max)) {
+                    continue;
+                }
+                let remains = if masks.iter().all(|mask| !mask.time.overlaps(&block_range(block))) {
+                    true
+                } else if has_markers {
+                    // A first or last row that remains may be a marker.
+                    let rows = self.read_remaining(block, columns, masks).await?;
+                    let mut columns = rows.fields.iter().zip(&rows.columns);
+                    columns.any(|(field, column)| is_value(&field.name) && column.has_values())
+                } else {
+                    !matches!(self.remaining(block, masks).await?, BlockRemainder::Nothing)
+                };
+                if remains {
                     return Ok(true);
                 }
             }
@@ -127,9 +169,18 @@ impl<D: Disk> Sources<D> {
                 BlockRemainder::Fields(remaining)
             });
         }
+        let rows = self.read_remaining(block, columns, masks).await?;
+        Ok(if rows.is_empty() { BlockRemainder::Nothing } else { BlockRemainder::Rows(rows) })
+    }
+
+    async fn read_remaining(&self, block: &Block, columns: &FileMeasurement, masks: &[Mask]) -> Result<Rows> {
         let names = Vec::from_iter(columns.columns.iter().map(|column| column.name.clone()));
         let mut rows = self.read(block, &names).await?;
         masks.iter().for_each(|mask| mask.apply(&mut rows));
-        Ok(if rows.is_empty() { BlockRemainder::Nothing } else { BlockRemainder::Rows(rows) })
+        Ok(rows)
     }
+}
+
+fn block_range(block: &Block) -> TimeRange {
+    TimeRange::new(block.time_min, block.time_max.saturating_add(1))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tidemark_engine::data::binary::encode;
-use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_memory::{QueryAccount, Reservation};
 use tidemark_model::TimeRange;
 
@@ -58,6 +58,10 @@ impl<'a, D: DataSource> StepSource<'a, D> {
 
     pub(crate) fn group_ranges(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
         self.storage.group_ranges(policy, time)
+    }
+
+    pub(crate) fn value_series_kind(&self) -> SchemaQueryKind {
+        self.storage.value_series_kind()
     }
 
     pub(crate) async fn query_schema(
