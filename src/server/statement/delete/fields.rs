@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_engine::data::FieldSet;
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_meta::{ContainerName, DeleteTarget, MetaError};
-use tidemark_model::TimeRange;
+use tidemark_model::{MARKER_FIELD, TimeRange};
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
@@ -30,6 +30,9 @@ pub(crate) async fn drop_fields(
     if let Some(tag) = fields.iter().find(|field| tags.contains(field.as_bytes())) {
         return Err(QueryError::statement(format!("{tag} is a tag of {measurement}, not a field")));
     }
+    // The markers are the samples of `value` that are not finite.
+    let markers = fields.iter().any(|field| field == "value").then_some(MARKER_FIELD);
+    let names = fields.iter().map(String::as_bytes).chain(markers);
     let target = DeleteTarget {
         database: database.id,
         retention_policy: None,
@@ -38,7 +41,7 @@ pub(crate) async fn drop_fields(
         time: TimeRange::ALL,
         drops_measurements: false,
         pattern: None,
-        fields: Some(FieldSet::from_iter(fields.iter().map(|field| field.as_bytes().to_vec()))),
+        fields: Some(FieldSet::from_iter(names.map(<[u8]>::to_vec))),
     };
     environment.delete(target, ContainerName { database: name.to_owned(), retention_policy: None }).await
 }
