@@ -26,6 +26,7 @@ mod field_types;
 pub(crate) mod forward_path;
 pub(crate) mod late_points;
 pub(crate) mod local_cores;
+mod markers;
 mod new_groups;
 mod observers;
 pub(crate) mod rejects;

@@ -9,6 +9,7 @@ use tidemark_meta::RetentionPolicyInfo;
 use super::backend::Backend;
 use super::buffers::{BufferPool, WriteBuffers};
 use super::forward_path::ForwardPath;
+use super::markers::WithoutMarkers;
 use super::new_groups::NewGroupProbe;
 use super::router::Router;
 use super::series_gate::{Admitted, DeferralProbe, SeriesGate};
@@ -41,7 +42,7 @@ impl<B: Backend> Observers<'_, B> {
         let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
         let is_subscribed = router.may_be_stored && self.taps.has_tap_for(policy);
         if is_late {
-            let recorder = || self.late_tracker.recorder(policy, request.now);
+            let recorder = || WithoutMarkers(self.late_tracker.recorder(policy, request.now));
             Box::pin(self.reparse(request, body, recorder, |_| 0)).await;
         }
         if is_subscribed {
@@ -52,8 +53,9 @@ impl<B: Backend> Observers<'_, B> {
                 self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
             };
             let (gate, bytes_max) = (router.gate.as_deref(), self.buffers.memory.limit());
-            let collector = || Admitted { gate, sink: LineCollector::new(bytes_max, &publish) };
-            Box::pin(self.reparse(request, body, collector, |it| it.sink.allocated_bytes())).await;
+            let collector =
+                || Admitted { gate, sink: WithoutMarkers(LineCollector::new(bytes_max, &publish)) };
+            Box::pin(self.reparse(request, body, collector, |it| it.sink.0.allocated_bytes())).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Collects the rows that the router accepts as lines, and compresses them while they are in the CPU cache.
 //!
-//! Each row becomes one line with a timestamp in nanoseconds. The collector remembers which batch has the
-//! row, so that the line can be withheld if this node does not store it.
+//! Each row but a marker becomes one line with a timestamp in nanoseconds. The collector remembers which
+//! batch has the row, so that the line can be withheld if this node does not store it.
 
 use tidemark_engine::data::RetentionPolicyId;
 use tidemark_engine::store::WriteOutcome;
@@ -11,6 +11,7 @@ use tidemark_meta::RetentionPolicyInfo;
 use crate::cores::outbox::{Chunk, Lines, Text, Verdict};
 use crate::write::WriteError;
 use crate::write::forward_path::ForwardPath;
+use crate::write::markers::is_marker;
 
 /// The text of a chunk. It is four times the window of deflate, and takes under half a millisecond.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -76,6 +77,11 @@ impl Collector {
     /// [`take`](Self::take).
     #[inline(never)]
     pub(crate) fn push(&mut self, point: &Point<'_>, batch: u32) -> usize {
+        if is_marker(point) {
+            // It has no line, but a verdict finds the other rows by their positions in the batch.
+            self.rows.0.push(Row { batch, chunk: self.lines.chunks.len() as u32, bytes: 0 });
+            return size_of::<Row>();
+        }
         let is_full = self.text.len() + point.text.len() + SUFFIX_BYTES_MAX > CHUNK_BYTES;
         let chunk_bytes = if is_full { self.finish_chunk() } else { 0 };
         if self.text.capacity() == 0 {

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use tidemark_engine::data::{Batch, RetentionPolicyId, ShardGroupId, Version};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
-use tidemark_model::TimeRange;
+use tidemark_model::{MARKER_FIELD, TimeRange};
 
 use super::versioned_ranges::VersionedRanges;
 use crate::cores::Cores;
@@ -297,7 +297,11 @@ impl WriteObserver for ReplicaRecorder<'_> {
     fn add_batch(&mut self, batch: &Batch) {
         let ((earliest, latest), version) = (batch.times(), batch.version());
         for (watch, buckets) in &mut self.written {
-            let is_watched = |layout: u32| watch.matches_measurement(batch.layout(layout).measurement());
+            let is_watched = |layout: u32| {
+                let layout = batch.layout(layout);
+                watch.matches_measurement(layout.measurement())
+                    && layout.fields().any(|(_, name)| name != MARKER_FIELD)
+            };
             let mut layouts = 0..batch.layout_count() as u32;
             if !layouts.any(is_watched) {
                 continue;

@@ -1,6 +1,9 @@
 //! Tests of late point tracking.
 
+use tidemark_engine::data::BatchBuilder;
 use tidemark_line_protocol::{Options, Parser, Precision, Scratch};
+use tidemark_model::point::put_value;
+use tidemark_model::{FieldType, Value, series_key};
 
 use super::*;
 use crate::write::Backend;
@@ -103,6 +106,29 @@ fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
     recorder.on_stored(0);
     let replica_ranges =
         vec![(TimeRange::new(0, 10), Version::new(3, 0)), (TimeRange::new(100, 110), Version::new(2, 0))];
+    assert_eq!(
+        tracker.replace_watches(vec![]),
+        [LatePointRanges { watch_id: 0, ranges: Vec::new(), replica_ranges }]
+    );
+}
+
+#[test]
+fn replica_does_not_record_markers() {
+    let tracker = LateTracker::default();
+    tracker.replace_watches(vec![watch(100)]);
+    let mut builder = BatchBuilder::new();
+    let series = builder.add_series(series_key::hash(b"m"), b"m");
+    for (field, time) in [(MARKER_FIELD, 5), (b"value", 25)] {
+        let (layout, mut value) =
+            (builder.add_layout(b"m", [(FieldType::Integer, field)].into_iter()), Vec::new());
+        put_value(&mut value, &Value::Integer(1));
+        builder.add_row(series, layout, time, &value);
+    }
+    let (batch, written) = (builder.finish(1, 1), vec![(watch(100), VersionedRanges::default())]);
+    let mut recorder = ReplicaRecorder { tracker: &tracker, written };
+    recorder.add_batch(&batch);
+    recorder.on_stored(0);
+    let replica_ranges = vec![(TimeRange::new(20, 30), batch.version())];
     assert_eq!(
         tracker.replace_watches(vec![]),
         [LatePointRanges { watch_id: 0, ranges: Vec::new(), replica_ranges }]
