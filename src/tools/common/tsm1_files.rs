@@ -11,7 +11,7 @@ use tidemark_engine::compact::offline::RowReader;
 use tidemark_engine::data::{Column, Field, Rows};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_model::{TimeRange, series_key};
+use tidemark_model::{MARKER_FIELD, TimeRange, series_key};
 
 use super::field_types::{PREFERENCE, Types};
 use crate::tsm1::key;
@@ -75,7 +75,9 @@ struct SeriesPart {
 
 impl SeriesPart {
     fn append(&mut self, rows: Rows) {
-        for (field, column) in rows.fields.into_iter().zip(rows.columns).filter(|(_, it)| it.has_values()) {
+        let columns = rows.fields.into_iter().zip(rows.columns);
+        // InfluxDB would list markers as a field.
+        for (field, column) in columns.filter(|(field, it)| it.has_values() && field.name != MARKER_FIELD) {
             let (times, values) =
                 self.fields.entry(field).or_insert_with(|| (Vec::new(), Column::empty(column.field_type())));
             let present = Vec::from_iter((0..column.len()).filter(|at| column.is_present(*at)));

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use tidemark_engine::data::versions::is_version_column;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_model::MARKER_FIELD;
 
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::rows::TolerantReader;
@@ -62,7 +63,9 @@ fn write_index(
             for group in corruptions.check(reader.file.chunks(block)).iter().flat_map(|(groups, _)| groups) {
                 for column in &group.columns {
                     let field = &schema.fields[column.layout.field.0 as usize];
-                    if !is_version_column(&field.name) {
+                    if field.name == MARKER_FIELD {
+                        write!(out, "; samples that are not finite: {}", group.rows - column.nulls)?;
+                    } else if !is_version_column(&field.name) {
                         let name = String::from_utf8_lossy(&field.name);
                         write!(out, "; {name} ({}): {}", field.field_type.name(), group.rows - column.nulls)?;
                     }

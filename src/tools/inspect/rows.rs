@@ -11,6 +11,7 @@ use tidemark_engine::tsm::{
     BlockCache, BlockEntry, BlockRows, ColumnSelection, Schema, SeriesEntry, TsmReader,
 };
 use tidemark_line_protocol::format::put_point;
+use tidemark_model::MARKER_FIELD;
 
 use super::output::CorruptionLog;
 
@@ -42,8 +43,8 @@ impl<'a> TolerantReader<'a> {
         }
     }
 
-    /// Writes the rows that `tombstones` do not delete as line protocol. `id` is the file's id in the
-    /// manifest, which determines the tombstones that apply to it.
+    /// Writes the rows that `tombstones` do not delete as line protocol, which cannot express markers. `id`
+    /// is the file's id in the manifest, which determines the tombstones that apply to it.
     pub(crate) fn write_lines(
         &self,
         tombstones: &[Rc<Tombstone>],
@@ -56,6 +57,7 @@ impl<'a> TolerantReader<'a> {
                 masks(tombstones, id, &series.key).partition(|mask| mask.fields.is_some());
             let is_hidden = |name: &[u8]| {
                 is_version_column(name)
+                    || name == MARKER_FIELD
                     || of_fields.iter().flat_map(|it| &it.fields).any(|it| it.contains(name))
             };
             for BlockRows { times, columns } in self.read_blocks(&series.blocks) {
