@@ -16,14 +16,14 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::admin::node_name;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
-use tidemark_model::{FieldType, TimeRange, series_key};
+use tidemark_meta::{ClusterMeta, Feature, MetaError, ShardGroupInfo, ShardInfo};
+use tidemark_model::{FieldType, MARKER_FIELD, TimeRange, series_key};
 
-use super::field_types::conflict_error;
+use super::field_types::{add_listed, conflict_error};
 use super::tasks::Task;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
-use crate::common::field_types::{hides, several_types};
+use crate::common::field_types::{Types, hides, several_types};
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
@@ -65,6 +65,8 @@ struct Converted {
     is_exact: bool,
     /// Whether it has a complete copy of each source shard, and may therefore repair the target's.
     is_whole: bool,
+    /// Whether the source lists markers, which the target does not support.
+    lacks_markers: bool,
     /// They hold the files.
     checkouts: Vec<Checkout>,
 }
@@ -98,6 +100,9 @@ impl GroupRestore<'_> {
                 }
             }
         };
+        if converted.lacks_markers {
+            outln!("note: {}: {}", task.target.describe(), markers_left_out());
+        }
         let positions =
             Vec::from_iter((0..group.shards.len()).filter(|at| !converted.shards[*at].paths.is_empty()));
         let mut install = |position: usize, shard: &ShardInfo, owner, import: &Import| {
@@ -154,11 +159,15 @@ impl GroupRestore<'_> {
                 let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
                 let read =
                     self.selected.read_shard(&checkout, (part.snapshot, source), Verification::Required);
+                let mut lacks_markers = false;
                 let result = read.and_then(|read| {
                     let (dir, time) = (shard_dir(source), part.time.intersect(&group.range()));
+                    lacks_markers = read.files.is_some()
+                        && !self.meta.supports(Feature::NonFiniteSamples)
+                        && lists_markers(&checkout, &dir)?;
                     let files = match read.files {
                         None => Vec::new(),
-                        _ if is_same_layout => Vec::from_iter(
+                        _ if is_same_layout && !lacks_markers => Vec::from_iter(
                             merge(&checkout, &dir, self.meta.file_format())?.map(|file| (position, file)),
                         ),
                         _ => block_on(self.repartition(&checkout, &dir, time, group, excluded))?,
@@ -175,12 +184,13 @@ impl GroupRestore<'_> {
                 }
                 let is_same_shard = self.selected.cluster_id() == self.meta.cluster_id
                     && group.shards.get(position).is_some_and(|it| it.id == source.shard);
-                if is_same_shard && is_same_layout && parts.len() == 1 {
+                if is_same_shard && is_same_layout && !lacks_markers && parts.len() == 1 {
                     converted.shards[position].backed_up =
                         read.files.iter().flatten().map(FileIdentity::from).collect();
                 }
                 converted.is_exact &= read.is_exact;
-                converted.is_whole &= read.is_whole;
+                converted.is_whole &= read.is_whole && !lacks_markers;
+                converted.lacks_markers |= lacks_markers;
                 converted.problems.extend(read.problems);
                 converted.checkouts.push(checkout);
             }
@@ -204,9 +214,13 @@ impl GroupRestore<'_> {
         let (mut reader, mut current_key) = (reader.map_err(engine_error)?, Vec::new());
         let mut writers =
             ShardWriters::new(disk.clone(), "part", group.shards.len(), self.meta.file_format());
+        // Earlier releases would list them as a field.
+        let markers =
+            (!self.meta.supports(Feature::NonFiniteSamples)).then_some((MARKER_FIELD, FieldType::Integer));
         while let Some((key, mut rows)) = reader.next().await.map_err(engine_error)? {
             let measurement = series_key::measurement(key);
-            remove_fields(&mut rows, excluded.iter().filter(|it| it.measurement == *measurement));
+            let excluded = excluded.iter().filter(|it| it.measurement == *measurement);
+            remove_fields(&mut rows, excluded.map(|it| (&it.field[..], it.field_type)).chain(markers));
             if rows.is_empty() {
                 continue;
             }
@@ -294,13 +308,22 @@ fn print_repair(shard: &ShardInfo, owner: &str) {
     );
 }
 
+pub(super) fn markers_left_out() -> String {
+    format!("Prometheus samples that are not finite are not restored: {}", MetaError::UpgradeIncomplete)
+}
+
+/// Returns whether a file of the shard in `dir` lists the marker field.
+fn lists_markers(checkout: &Checkout, dir: &str) -> Result<bool> {
+    let mut types = Types::new();
+    block_on(add_listed(&BlockingDisk::new(checkout.path()), dir, &mut types)).map_err(engine_error)?;
+    Ok(types.keys().any(|(_, field)| field == MARKER_FIELD))
+}
+
 /// Removes the columns of `fields`, and the rows that have no other value.
-fn remove_fields<'a>(rows: &mut Rows, fields: impl Iterator<Item = &'a FieldDefinition>) {
-    for FieldDefinition { field, field_type, .. } in fields {
-        if let Some(at) =
-            rows.fields.iter().position(|it| *it.name == **field && it.field_type == *field_type)
-        {
-            rows.columns[at] = Column::absent(*field_type, rows.len());
+fn remove_fields<'a>(rows: &mut Rows, fields: impl Iterator<Item = (&'a [u8], FieldType)>) {
+    for (field, field_type) in fields {
+        if let Some(at) = rows.fields.iter().position(|it| it.name == field && it.field_type == field_type) {
+            rows.columns[at] = Column::absent(field_type, rows.len());
             rows.drop_absent();
         }
     }

@@ -149,7 +149,11 @@ impl TypeCheck<'_> {
 }
 
 /// Adds the types that the files of a shard list.
-async fn add_listed(disk: &BlockingDisk, dir: &str, types: &mut Types) -> tidemark_engine::Result<()> {
+pub(super) async fn add_listed(
+    disk: &BlockingDisk,
+    dir: &str,
+    types: &mut Types,
+) -> tidemark_engine::Result<()> {
     for file in Manifest::read(disk, dir, &disk.list(dir).await?).await?.files {
         let reader =
             TsmReader::open(disk, &format!("{dir}/{}", file_name(file.id)), BlockCache::new(0)).await?;

@@ -28,7 +28,7 @@ use tidemark_meta::apply::check_name;
 use tidemark_meta::directory_kind::is_backup;
 use tidemark_meta::{Bucket, ClusterMeta, Feature, MetaError};
 
-use self::data::GroupRestore;
+use self::data::{GroupRestore, markers_left_out};
 use self::destination::Identities;
 use self::field_types::TypeCheck;
 use self::replicas::{obstacle, wait_for_replicas};
@@ -140,6 +140,10 @@ impl<'a> Restore<'a> {
             plan_points(&tasks, selected, if args.replace { Line::Replace } else { Line::Add }, plan);
         if let Some(client) = target.client() {
             TypeCheck { selected, temp_parent }.run(&mut tasks, client, &target.meta, plan)?;
+            let has_markers = |meta: &ClusterMeta| meta.supports(Feature::NonFiniteSamples);
+            if !has_markers(&target.meta) && selected.snapshots.iter().any(|it| has_markers(&it.meta)) {
+                plan.push(Line::Note, markers_left_out());
+            }
         }
         let mut services = Default::default();
         if !selected.request.selects_points() {
