@@ -378,7 +378,7 @@ impl ActiveIndex {
         set_bit(&mut self.series_seen, position)
     }
 
-    /// Like [`mark_series_seen`](Self::mark_series_seen) for a marker. Returns false if the series has values.
+    /// Like [`mark_series_seen`](Self::mark_series_seen) for a marker. Returns false after a value.
     pub(crate) fn mark_marker_series_seen(&mut self, position: SeriesIndex) -> bool {
         let word = self.series_seen.get(position as usize / 64);
         word.is_none_or(|word| word >> (position % 64) & 1 == 0)

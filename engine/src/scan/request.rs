@@ -346,7 +346,7 @@ pub enum SchemaQueryKind {
     /// Like `Schema`, but including [`MARKER_FIELD`](tidemark_model::MARKER_FIELD) and the series that have
     /// no other field. Other nodes accept it from feature level 6.
     StoredSchema,
-    /// Like `Series`, but it [hides markers](Self::hides_markers). Other nodes accept it from feature level 6.
+    /// Like `Series`, but [hides markers](Self::hides_markers). Other nodes accept it from feature level 6.
     ValueSeries,
 }
 

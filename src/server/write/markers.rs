@@ -1,5 +1,5 @@
-//! Keeps [markers](MARKER_FIELD) from subscriptions and continuous queries. Line protocol cannot express them,
-//! and they change the result of no query.
+//! Keeps [markers](MARKER_FIELD) from subscriptions and continuous queries. Line protocol cannot express
+//! them, and they change the result of no query.
 
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_model::MARKER_FIELD;

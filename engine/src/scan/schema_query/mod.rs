@@ -8,8 +8,8 @@
 //! not listed. Then the series are visited in key order, and fully deleted ones are skipped. The time range
 //! selects whole files and caches, not individual rows.
 //!
-//! A query that [hides markers](SchemaQueryKind::hides_markers) skips a series that has nothing else, as if it
-//! were deleted. It visits the series of a file for that only if the measurement has markers there.
+//! A query that [hides markers](SchemaQueryKind::hides_markers) skips a series that has nothing else, as if
+//! it were deleted. It visits the series of a file for that only if the measurement has markers there.
 
 mod cached;
 mod checkpoints;
