@@ -11,6 +11,7 @@ mod late_requests;
 mod malformed;
 mod newer_apis;
 mod prometheus;
+pub mod prometheus_markers;
 mod refused;
 mod rejects;
 mod request_memory;

@@ -8,7 +8,9 @@ use std::process::Command;
 
 use crate::backups::backup::stdout_of_success;
 use crate::clustering::cluster::all_nodes_up;
-use crate::support::repository::unpack_released;
+use crate::protocols::prometheus_markers;
+use crate::support::points::{QUIET, execute};
+use crate::support::repository::{Repository, unpack_released};
 use crate::support::{Node, free_port, wait_until};
 
 /// The points of each host, as (time, value), once all hints and the delete are applied.
@@ -174,6 +176,26 @@ fn tokens_append_and_durable_subscriptions_wait_for_the_last_upgrade() {
         upgraded[0].client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6
     });
     check(create, "tmk_");
+}
+
+#[test]
+fn restore_plans_without_markers_until_the_last_upgrade() {
+    let (source, repository) = (Node::start(QUIET), Repository::new());
+    execute(&source, "CREATE DATABASE d");
+    prometheus_markers::write(&source, "d", prometheus_markers::SAMPLES);
+    repository.snapshot(&source, "");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (node_dirs, ports) = (unpack("992af534", dir.path()), [(); 3].map(|()| free_port()));
+    let upgraded = start_some(&node_dirs, ports, [0, 1]);
+    let (client, note) = (upgraded[0].client(), "not finite are not restored");
+    client.query_until("", "CREATE USER device WITH PASSWORD 'x'", SUCCESS);
+    // Every shard group has a replica on the node that is down, so only the plan can succeed.
+    repository.restore(&upgraded[0], "-db d -dry-run").prints(note);
+    let _last = start_some(&node_dirs, ports, [2]);
+    client.query_until("", "GRANT APPEND ON replicated TO device", SUCCESS);
+    wait_until("all nodes are up", || client.query("", "SHOW SERVERS").matches("\"up\"").count() == 6);
+    let text = repository.restore(&upgraded[0], "-db d -dry-run").succeeds().text;
+    assert!(!text.contains(note), "{text}");
 }
 
 #[test]

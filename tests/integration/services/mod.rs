@@ -1,7 +1,7 @@
 //! Continuous queries, subscriptions and statistics.
 
 mod alerts;
-mod continuous_query;
+pub mod continuous_query;
 mod durable_delivery;
 mod durable_links;
 mod durable_queue;
