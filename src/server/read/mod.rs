@@ -406,6 +406,13 @@ impl DataSource for FanOut {
         self.cores.view().current().supports(Feature::ExactSums)
     }
 
+    fn value_series_kind(&self) -> SchemaQueryKind {
+        match self.cores.view().current().supports(Feature::NonFiniteSamples) {
+            true => SchemaQueryKind::ValueSeries,
+            false => SchemaQueryKind::Series,
+        }
+    }
+
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let meta = self.names();
         let policy = find_policy(&meta, database, retention_policy)?;
@@ -461,7 +468,7 @@ impl DataSource for FanOut {
         };
         self.replies.add(&replies)?;
         let is_of_one = request.measurements.as_ref().is_some_and(|names| names.len() == 1);
-        if request.kind == SchemaQueryKind::Schema && replies.len() > 1 && !is_of_one {
+        if request.kind.is_schema() && replies.len() > 1 && !is_of_one {
             return Ok(Box::pin(self.replies.merge_last(replies)).await?);
         }
         Ok(replies)

@@ -45,11 +45,13 @@ pub(crate) struct SchemaCacheKey {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum LookupKind {
     Schema,
+    StoredSchema,
     /// The schemas of several measurements, whose encoded list takes the place of the name.
     Schemas,
     /// Series keys, with a limit per core.
     Series(u64),
-    /// Series keys that match a filter, with the limit and the encoded filter.
+    ValueSeries(u64),
+    /// Series keys that match a filter, with the limit, and the encoded kind and filter.
     FilteredSeries(u64, Vec<u8>),
     TagIndex,
     /// The values of this tag key.
@@ -102,7 +104,9 @@ impl SchemaCacheKey {
         let kind = match request.kind {
             _ if request.series.is_some() => return None,
             SchemaQueryKind::Schema => LookupKind::Schema,
+            SchemaQueryKind::StoredSchema => LookupKind::StoredSchema,
             SchemaQueryKind::Series => LookupKind::Series(request.limit),
+            SchemaQueryKind::ValueSeries => LookupKind::ValueSeries(request.limit),
             _ => return None,
         };
         Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), kind })
@@ -115,10 +119,13 @@ impl SchemaCacheKey {
         node: NodeId,
         shards: impl Iterator<Item = ShardId>,
     ) -> Option<Self> {
-        let (Some(condition), SchemaQueryKind::Series) = (&request.series, &request.kind) else {
+        let (Some(condition), SchemaQueryKind::Series | SchemaQueryKind::ValueSeries) =
+            (&request.series, &request.kind)
+        else {
             return Self::for_request(request, node, shards);
         };
-        let kind = LookupKind::FilteredSeries(request.limit, encode(condition));
+        let kind =
+            LookupKind::FilteredSeries(request.limit, [encode(&request.kind), encode(condition)].concat());
         let unfiltered = Self::for_request(&SchemaQuery { series: None, ..request.clone() }, node, shards)?;
         Some(Self { kind, ..unfiltered }).filter(|key| key.bytes() <= FILTERED_KEY_BYTES_MAX)
     }

@@ -268,6 +268,8 @@ fn schema_queries_and_replies_round_trip() {
     for kind in [
         SchemaQueryKind::Measurements,
         SchemaQueryKind::Schema,
+        SchemaQueryKind::StoredSchema,
+        SchemaQueryKind::ValueSeries,
         SchemaQueryKind::Series,
         SchemaQueryKind::TagValues { keys: vec![b"host".to_vec()] },
         SchemaQueryKind::Cost,

@@ -74,7 +74,10 @@ impl<'a> CacheReader<'a> {
             return Ok(());
         }
         yield_budget.consume(OPEN_NS).await;
-        if matches!(request.kind, SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. }) {
+        if matches!(
+            request.kind,
+            SchemaQueryKind::Series | SchemaQueryKind::ValueSeries | SchemaQueryKind::TopSeries { .. }
+        ) {
             return self
                 .add_series(&self.catalog.sorted_candidates(name, matcher).await, name, listing)
                 .await;
@@ -103,7 +106,9 @@ impl<'a> CacheReader<'a> {
                     .await
                     .map_or(Ok(()), |_| listing.add_measurement(name));
             }
-            SchemaQueryKind::Schema => self.add_schema(measurement, name, &selection, listing).await?,
+            SchemaQueryKind::Schema | SchemaQueryKind::StoredSchema => {
+                self.add_schema(measurement, name, &selection, listing).await?
+            }
             _ => self.add_tag_values(measurement, name, &selection, listing).await?,
         };
         if is_added {
@@ -192,8 +197,12 @@ impl<'a> CacheReader<'a> {
         None
     }
 
+    /// Returns whether a series has rows that the query does not hide.
     fn has_rows(&self, series: SeriesIndex) -> bool {
-        self.cache.row_count(series) > 0
+        match self.query.request.kind.hides_markers() {
+            true => self.cache.has_values(series),
+            false => self.cache.row_count(series) > 0,
+        }
     }
 
     /// Returns whether a series has rows and satisfies the filter.
@@ -214,7 +223,7 @@ impl<'a> CacheReader<'a> {
         name: &[u8],
         listing: &mut Listing<'_>,
     ) -> Result<()> {
-        let is_schema = self.query.request.kind == SchemaQueryKind::Schema;
+        let is_schema = self.query.request.kind.is_schema();
         let (mut count, mut previous) = (0, Vec::new());
         while count < listing.series_needed()
             && let Some((&series, rest)) = candidates.split_first()
