@@ -267,6 +267,7 @@ impl Router {
     pub(crate) fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
         if let Some((row, reason)) = &outcome.first_dropped {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
+            self.drops.by_owners += u64::from(outcome.dropped);
             self.drops.record(line, u64::from(outcome.dropped), || format_drop_reason(reason));
         }
     }
@@ -452,6 +453,8 @@ impl PendingBatch {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct DroppedPoints {
     pub count: u64,
+    /// The part of `count` that was routed.
+    pub by_owners: u64,
     /// The lowest line number that was dropped, and the reason.
     first_dropped: Option<(u32, String)>,
     violations: Option<Box<Violations>>,

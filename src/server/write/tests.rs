@@ -482,6 +482,15 @@ fn full_write_pool_returns_a_retryable_error() {
 }
 
 #[test]
+fn partial_write_counts_every_stored_point() {
+    let writer = Writer::new(fake_backend(HOUR));
+    writer.backend().conflicting_fields.borrow_mut().push(b"bad".to_vec());
+    let body = b"m v=1\nn v=1\nm v=1 1\nm,time=1 v=1\nm,t=a bad=1i";
+    let result = block_on(writer.write_lines(&request(""), body));
+    assert!(matches!(result, Err(WriteError::Partial { dropped: 3, written: 2, .. })), "{result:?}");
+}
+
+#[test]
 fn write_uses_the_named_retention_policy() {
     let writer = Writer::new(fake_backend(HOUR));
     let written = block_on(writer.write_lines(&request("other"), b"m v=1 1\nm v=2 2"));

@@ -164,7 +164,7 @@ impl<'b> Workspace<'b> {
     /// series limit comes before other reasons.
     pub(super) fn into_result(self) -> Result<WriteSummary, WriteError> {
         let (points, drops) = (self.router.points(), &self.router.drops);
-        let written = points.saturating_sub(drops.count);
+        let written = points.saturating_sub(drops.by_owners);
         if let Some((reason, dropped)) = self.router.gate.as_ref().and_then(|gate| gate.drops()) {
             let (reason, dropped) = (reason.to_owned(), dropped + drops.count);
             return Err(WriteError::Partial { reason, dropped, written });
