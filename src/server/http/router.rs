@@ -182,13 +182,25 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
         return Ok(Route::V2Unsupported);
     }
     if allowed.is_empty() {
-        return Err(reply::text_error(404, "404 page not found\n"));
+        return Err(reply::text_error(404, not_found_text(path)));
     }
     let mut response = reply::text_error(405, "Method Not Allowed\n");
     if let Ok(value) = HeaderValue::from_str(&allowed.join(", ")) {
         response.headers_mut().insert(header::ALLOW, value);
     }
     Err(response)
+}
+
+/// Returns the response to an unknown path. For another product's API, it names the routes to use.
+fn not_found_text(path: &str) -> &'static str {
+    if path.starts_with("/api/v1/") {
+        "404 page not found: the Prometheus endpoints are /api/v1/prom/write and /api/v1/prom/read. For \
+         PromQL, query a Prometheus that has the latter as its remote_read, or send InfluxQL to /query.\n"
+    } else if path.starts_with("/api/v3/") {
+        "404 page not found: the only InfluxDB 3 endpoint is /api/v3/write_lp. Send InfluxQL to /query.\n"
+    } else {
+        "404 page not found\n"
+    }
 }
 
 impl Http {

@@ -241,11 +241,23 @@ impl Http {
         // Read the grants again, because a rename may have changed them since the user was authenticated.
         let user = caller.map(|caller| caller.current_user(&meta, self.cores.runtime().wall_ns()));
         self.authorize_write(user.transpose()?, database)?;
-        if head.parts.uri.path() == "/api/v2/write" && destination_id.retention_policy.is_none() {
-            return Err(ApiError::not_found(format!(
-                "bucket not found: {:?}",
-                head.parameters.get("bucket")
-            )));
+        if destination_id.retention_policy.is_none() {
+            match head.parts.uri.path() {
+                // As in InfluxDB, the write fails later, with 500.
+                "/write" => {}
+                "/api/v2/write" => {
+                    let bucket = head.parameters.get("bucket");
+                    return Err(ApiError::not_found(format!("bucket not found: {bucket:?}")));
+                }
+                _ => {
+                    let name = match (&*target.retention_policy, meta.database(database)) {
+                        ("", Some(database)) => database.default_retention_policy.as_str(),
+                        (name, _) => name,
+                    };
+                    let error = WriteError::RetentionPolicyNotFound(name.to_owned());
+                    return Err(ApiError::not_found(error.to_string()));
+                }
+            }
         }
         Ok(AuthorizedWrite {
             destination_id,

@@ -207,6 +207,30 @@ fn cross_site_requests_cannot_change_buckets() {
 }
 
 #[test]
+fn unknown_policy_gets_404_except_on_the_v1_route() {
+    let (_node, client) = node_with_two_policies();
+    for (path, body, status) in [
+        ("/api/v3/write_lp?db=db/typo", "m v=1", 404),
+        ("/api/v1/prom/write?db=db&rp=typo", "\0", 404),
+        ("/write?db=db&rp=typo", "m v=1", 500),
+    ] {
+        let response = send(&client, &format!("POST {path}"), body, status);
+        assert_eq!(response["error"], "retention policy not found: typo", "{path}");
+    }
+}
+
+#[test]
+fn unsupported_query_routes_name_the_alternative() {
+    let (_node, client) = node_with_two_policies();
+    for (path, alternative) in
+        [("/api/v3/query_influxql", "InfluxQL to /query"), ("/api/v1/query?query=up", "/api/v1/prom/read")]
+    {
+        let reply = client.request("GET", path, &[], b"");
+        assert!(reply.status == 404 && reply.body.contains(alternative), "{path}: {}", reply.body);
+    }
+}
+
+#[test]
 fn v3_write_guesses_the_precision_of_each_line() {
     let (_node, client) = node_with_two_policies();
     let lines =
