@@ -1,12 +1,14 @@
 //! Formats points as line protocol, for exports, subscriptions and the shell.
 //!
 //! The output parses back to the same point. Names are escaped as in `series_key`, floats use their shortest
-//! representation, integers have an `i` or `u` suffix, and strings are quoted.
+//! representation, integers have an `i` or `u` suffix, and strings are quoted. The exception is a Prometheus
+//! sample that is not finite. It appears as `value=NaN`, `value=+Inf` or `value=-Inf`, for the list of
+//! rejected points.
 
 use std::borrow::Borrow;
 
 use tidemark_model::point;
-use tidemark_model::{FieldType, Value, series_key};
+use tidemark_model::{FieldType, MARKER_FIELD, Value, series_key};
 
 /// Appends `measurement,tag=value field=value timestamp` without a newline. `key` is a canonical series key.
 pub fn put_point<'a>(
@@ -18,12 +20,27 @@ pub fn put_point<'a>(
     out.extend_from_slice(key);
     for (at, (name, value)) in fields.enumerate() {
         out.push(if at == 0 { b' ' } else { b',' });
-        put_field_key(out, name);
-        out.push(b'=');
-        put_value(out, value.borrow());
+        match value.borrow() {
+            Value::Integer(bits) if name == MARKER_FIELD => put_marker(out, f64::from_bits(*bits as u64)),
+            value => {
+                put_field_key(out, name);
+                out.push(b'=');
+                put_value(out, value);
+            }
+        }
     }
     out.push(b' ');
     out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
+}
+
+/// Appends a sample that is not finite as a field, in Prometheus's spelling.
+#[cold]
+fn put_marker(out: &mut Vec<u8>, sample: f64) {
+    out.extend_from_slice(match sample {
+        f64::INFINITY => b"value=+Inf",
+        f64::NEG_INFINITY => b"value=-Inf",
+        _ => b"value=NaN",
+    });
 }
 
 /// Appends a row as a line without a newline. `values` holds the field values in batch encoding.
@@ -93,7 +110,7 @@ pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-/// Appends a finite float. Line protocol cannot express infinity or NaN, and neither is ever stored.
+/// Appends a finite float. Line protocol cannot express infinity or NaN, and no float field holds them.
 fn put_float(out: &mut Vec<u8>, value: f64) {
     debug_assert!(value.is_finite(), "BUG: stored float is not finite");
     let mut buffer = zmij::Buffer::new();

@@ -10,13 +10,16 @@
 use std::borrow::Cow;
 
 use tidemark_model::point;
-use tidemark_model::{TIME_MAX, TIME_MIN, Value, series_key};
+use tidemark_model::{MARKER_FIELD, TIME_MAX, TIME_MIN, Value, series_key};
 
 use super::format::{put_point, put_row};
 use super::line::is_printable;
 use super::number::TIME_OUT_OF_RANGE;
 use super::tables::{ParseCache, RowLayout, extend_signature, start_signature};
 use super::{KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, SinkAction, Step};
+
+/// The field that holds a finite Prometheus sample.
+pub const SAMPLE_FIELD: &[u8] = b"value";
 
 /// The approximate memory overhead of a row and of a series, excluding values and key.
 const ROW_BYTES: usize = size_of::<Row>();
@@ -197,6 +200,23 @@ impl Points {
             let reason = self.add_rejection(reason, Vec::new());
             self.add_rejected_row(reason, Some(series_id), timestamp, [(&b"time"[..], time_field_value)]);
         }
+    }
+
+    /// Adds a Prometheus sample: to the float field `value` if it is finite, and otherwise, with all its
+    /// bits, to [`MARKER_FIELD`].
+    pub fn add_sample(&mut self, series: Series, timestamp: i64, sample: f64) {
+        let (name, value) = match sample.is_finite() {
+            true => (SAMPLE_FIELD, Value::Float(sample)),
+            false => (MARKER_FIELD, Value::Integer(sample.to_bits() as i64)),
+        };
+        let (Ok(series_id), TIME_MIN..=TIME_MAX) = (series.0, timestamp) else {
+            // This rejects the point. A valid one cannot go there, because its name would be sanitized.
+            return self.add(series, timestamp, [(name, value)]);
+        };
+        let start = self.begin_row(series_id);
+        extend_signature(&mut self.signature, value.field_type(), name);
+        point::put_value(&mut self.values, &value);
+        self.end_row(series_id, timestamp, start);
     }
 
     /// Starts a row and returns the offset of its values.
@@ -458,6 +478,45 @@ mod tests {
         assert_eq!(line(5), "m,a=b value=1 7");
         assert_eq!(line(6), "m value=1 9223372036854775807");
         assert_eq!((line(7), line(8)), ("m time=1i 1".to_owned(), "m v=1,v=2 1".to_owned()));
+    }
+
+    #[test]
+    fn sample_keeps_its_bits_in_the_field_for_its_kind() {
+        let check = |bits: u64, name: &[u8], text: &str| {
+            let mut points = Points::default();
+            let (valid, invalid) = (points.series(b"m", []), points.series(b"", []));
+            for (series, timestamp) in [(valid, 7), (invalid, 7), (valid, i64::MAX)] {
+                points.add_sample(series, timestamp, f64::from_bits(bits));
+            }
+            let Row::Point { layout, .. } = points.rows[0] else { panic!("the sample was rejected") };
+            let (field_type, field) = &points.cache.layout(layout).fields[0];
+            let stored = match point::take_value(&mut &points.values[..], *field_type) {
+                Some(Value::Float(value)) if value.is_finite() => value.to_bits(),
+                Some(Value::Integer(bits)) => bits as u64,
+                other => panic!("unexpected value {other:?}"),
+            };
+            assert_eq!((stored, &field[..]), (bits, name));
+            assert!(points.rows[1..].iter().all(|row| matches!(row, Row::Rejected { .. })));
+            let lines = [0, 1, 2].map(|at| String::from_utf8_lossy(&points.line(at)).into_owned());
+            assert_eq!(
+                lines,
+                [format!("m {text} 7"), format!(" {text} 7"), format!("m {text} {}", i64::MAX)]
+            );
+        };
+        check(1.5f64.to_bits(), SAMPLE_FIELD, "value=1.5");
+        check((-0f64).to_bits(), SAMPLE_FIELD, "value=-0");
+        check(0x7ff0_0000_0000_0002, MARKER_FIELD, "value=NaN");
+        check(u64::MAX, MARKER_FIELD, "value=NaN");
+        check(f64::INFINITY.to_bits(), MARKER_FIELD, "value=+Inf");
+        check(f64::NEG_INFINITY.to_bits(), MARKER_FIELD, "value=-Inf");
+    }
+
+    #[test]
+    fn other_inputs_cannot_name_the_marker_field() {
+        let mut points = Points::default();
+        let series = points.series(b"m", []);
+        points.add(series, 1, [(MARKER_FIELD, Value::Float(1.0))]);
+        assert_ne!(points.cache.layout(0).fields[0].1, MARKER_FIELD);
     }
 
     #[test]

@@ -15,9 +15,11 @@ use hashbrown::HashMap;
 use tidemark_engine::data::{Batch, BatchBuilder};
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
+use tidemark_line_protocol::points::SAMPLE_FIELD;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_model::MARKER_FIELD;
 
 use super::durable::Collector;
 use super::series_gate::SeriesGate;
@@ -491,7 +493,7 @@ pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
             return format!(
                 "too many measurement and field names in the shard group: cannot add field \"{}\" on \
                  measurement \"{}\"; drop unused ones or raise [engine] memory",
-                String::from_utf8_lossy(&new.field),
+                String::from_utf8_lossy(if new.field == MARKER_FIELD { SAMPLE_FIELD } else { &new.field }),
                 String::from_utf8_lossy(&new.measurement)
             );
         }
