@@ -5,24 +5,25 @@
 //! server's general decoder:
 //!
 //! ```text
-//! series  labels, sorted by name and with a metric name · samples
-//! label   0x0a length · 0x0a length name · 0x12 length value     nothing empty, nothing to escape
-//! sample  0x12 length · [0x09 value, 8 bytes] · 0x10 varint milliseconds
+//! series 1.0  labels · samples
+//! series 2.0  0x0a length, two references per label · samples · [0x2a metadata] · [0x30 created time]
+//! label       0x0a length · 0x0a length name · 0x12 length value
+//! sample      0x12 length · [0x09 value, 8 bytes] · 0x10 varint milliseconds · [0x18 start time]
 //! ```
+//!
+//! The labels are sorted by name, include a metric name, and have nothing empty and nothing to escape.
 
-use tidemark_model::Value;
-use tidemark_model::varint::take_varint;
+use tidemark_model::varint::{take_prefixed, take_varint};
 
 use super::{KEY_BYTES_MAX, Points};
 
 /// The label that holds a metric's name.
 pub const METRIC_NAME_LABEL: &str = "__name__";
 
-/// The field that holds a sample's value.
-pub const FIELD: &[u8] = b"value";
-
 /// A longer message would add too many rows, and take too long, for one step.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
+/// The room for the tags. Those of a 1.0 message always fit, because they are shorter than its labels.
+const TAGS_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 /// The room for the measurement before the tags. Its label need not be the first.
 const METRIC_BYTES_MAX: usize = 256;
 /// Text up to this long is copied with its following bytes, which needs no call.
@@ -31,13 +32,65 @@ const SHORT_TEXT_BYTES: usize = 32;
 /// rows than in the message.
 const SAMPLE_BYTES_MIN: usize = 7;
 
-const _: () = assert!(METRIC_BYTES_MAX + MESSAGE_BYTES_MAX <= KEY_BYTES_MAX);
+const _: () = assert!(METRIC_BYTES_MAX + TAGS_BYTES_MAX <= KEY_BYTES_MAX);
 
 /// The first byte of a Protobuf field: its number times 8, plus its wire type.
 const FIRST_MESSAGE: u8 = 0x0a;
 const SECOND_MESSAGE: u8 = 0x12;
+const FIFTH_MESSAGE: u8 = 0x2a;
 const FIRST_DOUBLE: u8 = 0x09;
 const SECOND_VARINT: u8 = 0x10;
+const THIRD_VARINT: u8 = 0x18;
+const SIXTH_VARINT: u8 = 0x30;
+
+/// What to do with stale markers, other NaNs and infinities.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NonFinite {
+    Store,
+    Skip,
+}
+
+impl NonFinite {
+    #[inline]
+    pub fn skips(self, sample: f64) -> bool {
+        !sample.is_finite() && self == Self::Skip
+    }
+}
+
+/// The strings of a 2.0 request, to which its series refer by position. They need not be UTF-8.
+pub struct Symbols<'a> {
+    request: &'a [u8],
+    /// The offset and length of each symbol in `request`.
+    spans: Vec<(u32, u32)>,
+}
+
+impl<'a> Symbols<'a> {
+    /// The memory that one symbol takes.
+    pub const ENTRY_BYTES: usize = size_of::<(u32, u32)>();
+
+    /// Makes room for `count` symbols of a request, which must be shorter than 4 GiB.
+    pub fn with_capacity(request: &'a [u8], count: usize) -> Self {
+        Self { request, spans: Vec::with_capacity(count) }
+    }
+
+    /// Adds the symbol at offset `start` of the request.
+    #[inline]
+    pub fn push(&mut self, start: usize, length: usize) {
+        self.spans.push((start as u32, length as u32));
+    }
+
+    /// Returns a symbol, or `None` if the reference is out of range.
+    #[inline]
+    pub fn get(&self, reference: u64) -> Option<&'a [u8]> {
+        Some(self.text(reference)?.bytes())
+    }
+
+    #[inline(always)]
+    fn text(&self, reference: u64) -> Option<Text<'a>> {
+        let &(start, length) = self.spans.get(usize::try_from(reference).ok()?)?;
+        Some(Text { with_following: &self.request[start as usize..], length: length as usize })
+    }
+}
 
 /// Decodes `TimeSeries` messages, and reuses its buffers.
 #[derive(Default)]
@@ -55,55 +108,119 @@ pub struct DecodedSeries<'a> {
 }
 
 impl SeriesDecoder {
-    /// Returns `None` unless `message` has the usual form.
-    pub fn decode(&mut self, mut message: &[u8]) -> Option<DecodedSeries<'_>> {
+    /// Decodes a series of protocol 1.0. Returns `None` unless it has the usual form.
+    pub fn decode_v1(&mut self, mut message: &[u8]) -> Option<DecodedSeries<'_>> {
         if message.len() > MESSAGE_BYTES_MAX {
             return None;
         }
-        // A label takes less space in the key than in the message.
-        self.key.resize(self.key.len().max(METRIC_BYTES_MAX + message.len() + SHORT_TEXT_BYTES), 0);
-        let (mut end, mut tags, mut previous, mut metric) = (METRIC_BYTES_MAX, 0, &b""[..], None);
+        let mut key = KeyBuilder::new(&mut self.key, message.len());
         while message.first() == Some(&FIRST_MESSAGE) {
             let label = take_text(&mut message, FIRST_MESSAGE)?;
             let mut rest = label.with_following;
             let (name, value) = (take_text(&mut rest, FIRST_MESSAGE)?, take_text(&mut rest, SECOND_MESSAGE)?);
-            if rest.len() != message.len() || !is_before(previous, name.bytes()) || name.bytes() == b"time" {
+            if rest.len() != message.len() {
                 return None;
             }
-            if name.bytes() == METRIC_NAME_LABEL.as_bytes() {
-                metric = Some(value.bytes());
+            key.push(&name, &value)?;
+        }
+        take_samples(&mut message, &mut self.samples)?;
+        key.finish(&self.samples).filter(|_| message.is_empty())
+    }
+
+    /// Decodes a series of protocol 2.0. Returns `None` unless it has the usual form.
+    pub fn decode_v2(&mut self, mut message: &[u8], symbols: &Symbols<'_>) -> Option<DecodedSeries<'_>> {
+        if message.len() > MESSAGE_BYTES_MAX {
+            return None;
+        }
+        let mut key = KeyBuilder::new(&mut self.key, TAGS_BYTES_MAX);
+        let mut references = take_text(&mut message, FIRST_MESSAGE)?.bytes();
+        while !references.is_empty() {
+            let name = symbols.text(take_varint(&mut references)?)?;
+            let value = symbols.text(take_varint(&mut references)?)?;
+            let end = key.end + name.length + value.length + ",=".len();
+            if value.length == 0 || end > METRIC_BYTES_MAX + TAGS_BYTES_MAX {
+                return None;
             }
-            end = name.copy_to(&mut self.key, end, b',');
-            end = value.copy_to(&mut self.key, end, b'=');
-            (tags, previous) = (tags + 1, name.bytes());
+            key.push(&name, &value)?;
         }
-        let metric = metric?;
-        let start = METRIC_BYTES_MAX.checked_sub(metric.len())?;
-        self.key[start..METRIC_BYTES_MAX].copy_from_slice(metric);
-        let key = &self.key[start..end];
-        self.samples.clear();
-        while !message.is_empty() {
-            self.samples.push(decode_sample(take_text(&mut message, SECOND_MESSAGE)?.bytes())?);
+        take_samples(&mut message, &mut self.samples)?;
+        if let [FIFTH_MESSAGE, rest @ ..] = message {
+            message = rest;
+            take_prefixed(&mut message)?;
         }
-        let series = DecodedSeries { key, metric_length: metric.len(), samples: &self.samples };
-        (special_bytes(key) == 2 * tags).then_some(series)
+        key.finish(&self.samples).filter(|_| is_empty_or_varint(message, SIXTH_VARINT))
     }
 }
 
 impl DecodedSeries<'_> {
-    /// Adds the samples to `points`. Returns how many were left out because they are not finite.
-    pub fn add_to(&self, points: &mut Points) -> u64 {
+    #[inline]
+    pub fn key_bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    /// Adds the samples to `points`. Returns how many were skipped because they are not finite.
+    pub fn add_to(&self, points: &mut Points, non_finite: NonFinite) -> u64 {
         let (mut series, mut skipped) = (None, 0);
         for &(milliseconds, value) in self.samples {
-            if !value.is_finite() {
+            if non_finite.skips(value) {
                 skipped += 1;
                 continue;
             }
             let register = || points.canonical_series(self.key, &self.key[..self.metric_length]);
             let series = *series.get_or_insert_with(register);
-            points.add(series, milliseconds.saturating_mul(1_000_000), [(FIELD, Value::Float(value))]);
+            points.add_sample(series, milliseconds.saturating_mul(1_000_000), value);
         }
         skipped
+    }
+}
+
+/// Builds a series key from labels. The tags start at [`METRIC_BYTES_MAX`] in the buffer.
+struct KeyBuilder<'k, 'm> {
+    buffer: &'k mut [u8],
+    /// The offset after the last tag.
+    end: usize,
+    tags: usize,
+    previous_name: &'m [u8],
+    metric: Option<&'m [u8]>,
+}
+
+impl<'k, 'm> KeyBuilder<'k, 'm> {
+    /// Makes room for tags of this total length.
+    #[inline(always)]
+    fn new(buffer: &'k mut Vec<u8>, tags_bytes: usize) -> Self {
+        buffer.resize(buffer.len().max(METRIC_BYTES_MAX + tags_bytes + SHORT_TEXT_BYTES), 0);
+        Self { buffer, end: METRIC_BYTES_MAX, tags: 0, previous_name: b"", metric: None }
+    }
+
+    /// Appends a label, which must fit and have a value. Fails if its name is out of order, empty or `time`.
+    #[inline(always)]
+    fn push(&mut self, name: &Text<'m>, value: &Text<'m>) -> Option<()> {
+        if !is_before(self.previous_name, name.bytes()) || name.bytes() == b"time" {
+            return None;
+        }
+        if name.bytes() == METRIC_NAME_LABEL.as_bytes() {
+            self.metric = Some(value.bytes());
+        }
+        self.end = name.copy_to(self.buffer, self.end, b',');
+        self.end = value.copy_to(self.buffer, self.end, b'=');
+        (self.tags, self.previous_name) = (self.tags + 1, name.bytes());
+        Some(())
+    }
+
+    /// Prepends the metric name. Fails if that is missing or too long, or if the key has a special byte
+    /// besides its separators.
+    #[inline(always)]
+    fn finish(self, samples: &'k [(i64, f64)]) -> Option<DecodedSeries<'k>> {
+        let Self { buffer, end, tags, metric, .. } = self;
+        let metric = metric?;
+        let start = METRIC_BYTES_MAX.checked_sub(metric.len())?;
+        buffer[start..METRIC_BYTES_MAX].copy_from_slice(metric);
+        let key = &buffer[start..end];
+        (special_bytes(key) == 2 * tags).then_some(DecodedSeries {
+            key,
+            metric_length: metric.len(),
+            samples,
+        })
     }
 }
 
@@ -161,6 +278,17 @@ fn special_bytes(key: &[u8]) -> usize {
     key.chunks(224).map(|part| usize::from(count(part))).sum()
 }
 
+/// Replaces `samples` with those at the start of `message`.
+#[inline(always)]
+fn take_samples(message: &mut &[u8], samples: &mut Vec<(i64, f64)>) -> Option<()> {
+    samples.clear();
+    while message.first() == Some(&SECOND_MESSAGE) {
+        samples.push(decode_sample(take_text(message, SECOND_MESSAGE)?.bytes())?);
+    }
+    Some(())
+}
+
+#[inline(always)]
 fn decode_sample(sample: &[u8]) -> Option<(i64, f64)> {
     // Protobuf omits a value of zero.
     let (value, rest) = match sample {
@@ -169,6 +297,13 @@ fn decode_sample(sample: &[u8]) -> Option<(i64, f64)> {
     };
     let mut rest = rest.strip_prefix(&[SECOND_VARINT])?;
     let milliseconds = take_varint(&mut rest)? as i64;
-    (rest.is_empty() && sample.len() >= SAMPLE_BYTES_MIN)
+    (is_empty_or_varint(rest, THIRD_VARINT) && sample.len() >= SAMPLE_BYTES_MIN)
         .then_some((milliseconds, f64::from_le_bytes(*value)))
+}
+
+/// Returns whether `fields` holds nothing but an optional number that starts with `head`.
+#[inline(always)]
+fn is_empty_or_varint(fields: &[u8], head: u8) -> bool {
+    let Some((first, mut rest)) = fields.split_first() else { return true };
+    *first == head && take_varint(&mut rest).is_some() && rest.is_empty()
 }

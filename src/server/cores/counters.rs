@@ -88,7 +88,8 @@ counters! {
     continuous_queries_failed: "failed continuous query runs",
     continuous_query_points: "points written by continuous queries",
     prometheus_writes: "Prometheus remote write requests",
-    prometheus_samples_dropped: "Prometheus samples dropped: NaN, infinity and native histograms",
+    prometheus_samples_dropped:
+        "Prometheus samples dropped: native histograms, and NaN and infinity below feature level 6",
     prometheus_reads: "Prometheus remote read requests",
     shard_corruptions: "times that a query or any other reader found a shard to be corrupt",
     hints_queued: "hints stored for replicas that did not accept a write",

@@ -3,7 +3,9 @@
 use tidemark_influxql::{MemoryBudget, ResolvedStatement};
 
 use super::form::FormKind;
-pub use super::prometheus::{fuzz_read as prometheus_read, fuzz_write as prometheus_write};
+pub use super::prometheus::{
+    fuzz_read as prometheus_read, fuzz_write as prometheus_write, fuzz_write_v2 as prometheus_write_v2,
+};
 pub use super::transfer::fuzz_transfer as transfer;
 pub use super::v2::fuzz_delete as delete_v2;
 

@@ -19,6 +19,9 @@ const ALLOWANCE: usize = 16 << 20;
 /// Covers fixed costs, and the error of the heap's count.
 const SLACK_BYTES: u64 = 32 << 10;
 
+/// The limit for a remote write 2.0 with its labels written out. It allows several batches.
+const EXPANDED_BYTES_MAX: u64 = 4 << 20;
+
 pub fn run(input: &[u8]) {
     let [decoder, size, template @ ..] = input else { return };
     let body = expand(template, 512 << (size.wrapping_sub(b'0') % 10));
@@ -36,6 +39,8 @@ fn decode(decoder: u8, body: &[u8]) {
         // Sorting the labels of one series, and the spare capacity for the text of rejected points.
         b'w' => check_peak(3 << 20, || fuzz::prometheus_write(body)),
         b's' => check_peak(3 << 20, || fuzz::prometheus_write(&nested)),
+        b'v' => check_peak(3 << 20, || fuzz::prometheus_write_v2(body, EXPANDED_BYTES_MAX)),
+        b'x' => check_peak(3 << 20, || fuzz::prometheus_write_v2(&with_symbols(body), EXPANDED_BYTES_MAX)),
         // A copy in which invalid UTF-8 is replaced.
         b'f' => check_peak(2 * text.len(), || fuzz::form(body, None)),
         b'm' => check_peak(2 * text.len(), || fuzz::form(body, Some("X"))),
@@ -93,6 +98,18 @@ fn in_field_1(content: &[u8]) -> Vec<u8> {
     message
 }
 
+/// Returns a remote write 2.0 with one series, and symbols for it to refer to.
+fn with_symbols(series: &[u8]) -> Vec<u8> {
+    let mut request = Vec::new();
+    for symbol in ["", "__name__", "a", "b c", "time", &"x".repeat(4_000), &"y".repeat(40_000)] {
+        prost::encoding::string::encode(4, &symbol.to_owned(), &mut request);
+    }
+    request.push(0x2a);
+    prost::encoding::encode_varint(series.len() as u64, &mut request);
+    request.extend_from_slice(series);
+    request
+}
+
 pub fn seeds() -> Vec<Vec<u8>> {
     let seeds: &[&[u8]] = &[
         b"l9`m@ f@=1\n`",
@@ -120,6 +137,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"w9`\x0a\x15\x0a\x11\x0a\x08__name__\x12\x05@\x12\x00`",
         b"s9\x0a\x06\x0a\x01a\x12\x01b`\x12\x00`",
         b"s7`\x0a\x0a\x0a\x05@\x12\x01b\x12\x00`",
+        b"v9`\x22\x00`",
+        b"v9\x22\x00\x22\x08__name__`\x22\x05@\x2a\x0f\x0a\x02\x01\x02\x12\x07\x10\x80\x80\x80\x80\x80\x20\
+          \x2a\x00`",
+        b"v7\x22\x01a`\x2a\x0a\x0a\x02\x00\x00\x1a\x00\x22\x00\x30\x01`",
+        b"x0\x0a\x04\x01\x02\x02\x05`\x12\x09\x10\x80\x80\x80\x80\x80\x20\x18\x01`\x2a\x00\x30\x01",
+        b"x9\x0a\x04\x01\x03\x02\x06`\x12\x0b\x09\x02\x00\x00\x00\x00\x00\xf0\x7f\x10\x01`",
+        b"x8`\x08\x02\x0a\x01\x02`\x12\x00",
+        b"x9`\x0a\x02\x06\x06`\x12\x00",
         b"r9`\x1a\x00`",
         b"r6`\x1a\x06\x12\x01a\x1a\x01b`\x1a\x10\x08\x02\x12\x08__name__\x1a\x02a*",
         b"d5{\"start\":\"\",\"stop\":\"\",\"predicate\":\"`a=b and `c=d\"}",

@@ -244,22 +244,6 @@ fn invalid_samples_do_not_block_valid_ones() {
 }
 
 #[test]
-fn remote_write_v2_is_rejected() {
-    let node = Node::start("");
-    let client = node.client();
-    client.query("", "CREATE DATABASE prom");
-    let write = |proto: &str| {
-        let content_type = format!("application/x-protobuf;proto={proto}");
-        let headers = [("Content-Encoding", "snappy"), ("Content-Type", content_type.as_str())];
-        let up = SeriesList { series: vec![series(&[("__name__", "up")], &[(1000, 1.0)])] };
-        client.request("POST", "/api/v1/prom/write?db=prom", &headers, &compressed(&up))
-    };
-    let rejected = write("io.prometheus.write.v2.Request");
-    assert!(rejected.status == 415 && rejected.body.contains("protobuf_message"), "{}", rejected.body);
-    assert_eq!(write("prometheus.WriteRequest").status, 204);
-}
-
-#[test]
 fn invalid_requests_are_rejected() {
     let node = Node::start("max-body-size = 100000\n");
     let client = node.client();

@@ -2,6 +2,7 @@
 //! skipped.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tidemark_model::varint::take_prefixed;
 
 use crate::error::ApiError;
 
@@ -15,10 +16,24 @@ pub(super) fn malformed(reason: &str) -> ApiError {
 
 /// Takes the next field of a message without copying it. Returns its number and content if it is one of
 /// `wanted`, which must be strings or messages.
+#[inline(always)]
 pub(super) fn take_field<'a>(
     message: &mut &'a [u8],
     wanted: &[u32],
 ) -> Result<Option<(u32, &'a [u8])>, ApiError> {
+    // Nearly every field has a key of one byte, and a length.
+    if let Some((key @ 0x08..0x80, mut rest)) = message.split_first()
+        && key & 7 == WireType::LengthDelimited as u8
+        && let Some(content) = take_prefixed(&mut rest)
+    {
+        let number = u32::from(key >> 3);
+        *message = rest;
+        return Ok(wanted.contains(&number).then_some((number, content)));
+    }
+    take_any_field(message, wanted)
+}
+
+fn take_any_field<'a>(message: &mut &'a [u8], wanted: &[u32]) -> Result<Option<(u32, &'a [u8])>, ApiError> {
     let (number, wire_type) = decode_key(message).map_err(decode_error)?;
     if !wanted.contains(&number) {
         skip_field(wire_type, number, message, DecodeContext::default()).map_err(decode_error)?;

@@ -8,6 +8,7 @@ mod message;
 mod response;
 mod samples;
 mod write;
+mod write_message;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use crate::statement::executor::RequestContext;
 use message::{Label, LabelMatcher, MatcherKind, Query, decode_error, take_field};
 use response::ResponseSink;
 #[cfg(feature = "sim")]
-pub use write::fuzz_write;
+pub use write::{fuzz_write, fuzz_write_v2};
 
 /// A compression ratio that messages rarely exceed.
 const EXPECTED_RATIO: u64 = 16;

@@ -1,80 +1,106 @@
-//! Converts a `prometheus.WriteRequest` to batches of points, without decoding it as a whole. Each series is
-//! first offered to the [fast path](tidemark_line_protocol::remote_write).
+//! Converts a remote write to batches of points, without decoding it as a whole. Each series is first offered
+//! to the [fast path](tidemark_line_protocol::remote_write).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
 
 use prost::Message;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Points;
-use tidemark_line_protocol::remote_write::{FIELD, METRIC_NAME_LABEL, SeriesDecoder};
-use tidemark_model::Value;
+use tidemark_line_protocol::remote_write::{METRIC_NAME_LABEL, NonFinite, SeriesDecoder};
 
-use super::message::{Sample, decode_error, malformed, take_field};
+use super::message::{Sample, decode_error};
+use super::write_message::{FIELD_NS, Item, WriteMessage};
 use crate::error::ApiError;
 
 /// Measurement of samples without a name.
 const UNNAMED_METRIC_MEASUREMENT: &[u8] = b"prom_metric_not_specified";
 
-/// Field numbers in a `WriteRequest`, and in each of its series.
-const SERIES: u32 = 1;
-const LABEL: u32 = 1;
-const SAMPLE: u32 = 2;
-const HISTOGRAM: u32 = 4;
-
 /// Labels beyond this size cannot fit in a series key, and are not collected.
 const LABELS_BYTES_MAX: usize = 80 << 10;
 
-/// Estimated CPU time to convert one field, in nanoseconds.
-const FIELD_NS: u64 = 100;
-/// The same for one byte on the fast path.
+/// Limits on the number and length of the names in [`Skipped::histogram_metrics`].
+const HISTOGRAM_METRICS_MAX: usize = 1_000;
+const HISTOGRAM_METRIC_BYTES_MAX: usize = 256;
+
+/// Estimated CPU time for one byte on the fast path, in nanoseconds.
 const BYTE_NS: u64 = 2;
 
-/// Returns the memory to reserve for the batches of a message of this size.
+/// Returns the memory to reserve for the batches of a message of this expanded size.
 pub(super) fn batch_bytes(message_bytes: usize) -> usize {
     (12 * message_bytes + (32 << 10)).min(4 << 20)
 }
 
-/// The numbers of samples that are in no batch.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Options {
+    pub validate_keys: bool,
+    pub non_finite: NonFinite,
+}
+
+/// What a message holds that is in no batch.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Skipped {
-    /// NaN, infinities and native histograms.
-    pub unsupported: u64,
+pub(super) struct Skipped<'m> {
+    pub non_finite: u64,
     pub with_long_key: u64,
+    pub histograms: u64,
+    pub histogram_metrics: BTreeSet<&'m [u8]>,
+    /// Always 0 in 1.0.
+    pub exemplars: u64,
+}
+
+impl<'m> Skipped<'m> {
+    fn add_histogram(&mut self, metric: &'m [u8]) {
+        self.histograms += 1;
+        if self.histogram_metrics.len() < HISTOGRAM_METRICS_MAX {
+            self.histogram_metrics.insert(&metric[..metric.len().min(HISTOGRAM_METRIC_BYTES_MAX)]);
+        }
+    }
 }
 
 /// Passes the samples to `write` in batches. If the message is malformed, fails before the first batch.
-pub(super) async fn for_each_batch(
-    message: &[u8],
-    validate_keys: bool,
+pub(super) async fn for_each_batch<'m>(
+    message: &'m WriteMessage<'m>,
+    options: Options,
     write: impl AsyncFnMut(Points),
-) -> Result<Skipped, ApiError> {
-    Converter::new(message, validate_keys, Some(SeriesDecoder::default()), write).run().await
+) -> Result<Skipped<'m>, ApiError> {
+    Converter::new(message, options, Some(SeriesDecoder::default()), write).run().await
 }
 
 struct Converter<'m, W> {
+    message: &'m WriteMessage<'m>,
     /// The part of the message that starts with the current series.
     rest: &'m [u8],
     /// Whether `rest` is known to be well-formed.
     is_validated: bool,
     /// `None` only in the test that compares the two paths.
     fast_path: Option<SeriesDecoder>,
-    validate_keys: bool,
+    options: Options,
     points: Points,
     /// The size at which `points` are written.
     bytes_max: usize,
     write: W,
-    skipped: Skipped,
+    skipped: Skipped<'m>,
     yield_budget: YieldBudget,
 }
 
 impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
-    fn new(message: &'m [u8], validate_keys: bool, fast_path: Option<SeriesDecoder>, write: W) -> Self {
+    fn new(
+        message: &'m WriteMessage<'m>,
+        options: Options,
+        fast_path: Option<SeriesDecoder>,
+        write: W,
+    ) -> Self {
         let mut converter = Self {
-            rest: message,
+            message,
+            rest: message.fields,
             is_validated: false,
             fast_path,
-            validate_keys,
+            options,
             points: Points::default(),
             // A batch's buffers grow by doubling.
-            bytes_max: batch_bytes(message.len()) / 2,
+            bytes_max: batch_bytes(message.expanded_bytes) / 2,
             write,
             skipped: Skipped::default(),
             yield_budget: YieldBudget::new(),
@@ -83,20 +109,24 @@ impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
         converter
     }
 
-    async fn run(mut self) -> Result<Skipped, ApiError> {
-        let mut labels = Labels::default();
+    async fn run(mut self) -> Result<Skipped<'m>, ApiError> {
+        let (message, mut labels) = (self.message, Labels::default());
         while !self.rest.is_empty() {
-            let mut after = self.rest;
-            if let Some((_, fields)) = take_field(&mut after, &[SERIES])? {
+            let (mut after, mut key_bytes) = (self.rest, 0);
+            if let Some(fields) = message.take_series(&mut after)? {
                 if self.is_full() {
                     self.flush().await?;
                 }
-                match self.fast_path.as_mut().and_then(|decoder| decoder.decode(fields)) {
-                    Some(series) => self.skipped.unsupported += series.add_to(&mut self.points),
+                match self.fast_path.as_mut().and_then(|decoder| message.decode(decoder, fields)) {
+                    Some(series) => {
+                        key_bytes = series.key_bytes();
+                        self.skipped.non_finite += series.add_to(&mut self.points, self.options.non_finite);
+                    }
                     None => self.add_series(fields, &mut labels).await?,
                 }
             }
-            self.yield_budget.consume(FIELD_NS + BYTE_NS * (self.rest.len() - after.len()) as u64).await;
+            let bytes = key_bytes.max(self.rest.len() - after.len());
+            self.yield_budget.consume(FIELD_NS + BYTE_NS * bytes as u64).await;
             self.rest = after;
         }
         (self.write)(self.points).await;
@@ -105,15 +135,29 @@ impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
 
     /// The general path, for a series in any form.
     async fn add_series(&mut self, mut fields: &'m [u8], labels: &mut Labels<'m>) -> Result<(), ApiError> {
-        labels.read(fields, &self.yield_budget).await?;
+        labels.clear();
+        self.message
+            .for_each_label(fields, &self.yield_budget, |name, value| labels.push(name, value))
+            .await?;
         let mut series = None;
         while !fields.is_empty() {
             self.yield_budget.consume(FIELD_NS).await;
-            let Some((number, content)) = take_field(&mut fields, &[SAMPLE, HISTOGRAM])? else { continue };
-            let Some(Sample { value, timestamp }) = decode_sample(number, content)? else {
-                self.skipped.unsupported += 1;
-                continue;
+            let Sample { value, timestamp } = match self.message.take_item(&mut fields)? {
+                Some(Item::Sample(sample)) => Sample::decode(sample).map_err(decode_error)?,
+                Some(Item::Histogram) => {
+                    self.skipped.add_histogram(labels.metric);
+                    continue;
+                }
+                Some(Item::Exemplar) => {
+                    self.skipped.exemplars += 1;
+                    continue;
+                }
+                None => continue,
             };
+            if self.options.non_finite.skips(value) {
+                self.skipped.non_finite += 1;
+                continue;
+            }
             if labels.bytes > LABELS_BYTES_MAX {
                 self.skipped.with_long_key += 1;
                 continue;
@@ -124,7 +168,7 @@ impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
             }
             let register = || self.points.series(labels.metric, labels.tags.iter().copied());
             let series = *series.get_or_insert_with(register);
-            self.points.add(series, timestamp.saturating_mul(1_000_000), [(FIELD, Value::Float(value))]);
+            self.points.add_sample(series, timestamp.saturating_mul(1_000_000), value);
         }
         Ok(())
     }
@@ -144,51 +188,32 @@ impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
     }
 
     fn start_batch(&mut self) {
-        // Keys usually take a little less space than the message.
-        let key_bytes = self.rest.len().min(self.bytes_max / 8 * 5);
-        self.points = Points::new(self.validate_keys).with_key_bytes(key_bytes);
+        // Keys usually take a little less space than the expanded message.
+        let share = self.rest.len() as f64 / self.message.fields.len().max(1) as f64;
+        let key_bytes = ((self.message.expanded_bytes as f64 * share) as usize).min(self.bytes_max / 8 * 5);
+        self.points = Points::new(self.options.validate_keys).with_key_bytes(key_bytes);
     }
 
     async fn validate(&mut self) -> Result<(), ApiError> {
-        let mut message = self.rest;
-        while !message.is_empty() {
+        let (message, mut rest) = (self.message, self.rest);
+        while !rest.is_empty() {
             self.yield_budget.consume(FIELD_NS).await;
-            let Some((_, mut fields)) = take_field(&mut message, &[SERIES])? else { continue };
-            if self.fast_path.as_mut().is_some_and(|decoder| decoder.decode(fields).is_some()) {
-                self.yield_budget.consume(BYTE_NS * fields.len() as u64).await;
+            let Some(mut fields) = message.take_series(&mut rest)? else { continue };
+            if let Some(series) = self.fast_path.as_mut().and_then(|decoder| message.decode(decoder, fields))
+            {
+                self.yield_budget.consume(BYTE_NS * series.key_bytes().max(fields.len()) as u64).await;
                 continue;
             }
+            message.for_each_label(fields, &self.yield_budget, |_, _| {}).await?;
             while !fields.is_empty() {
                 self.yield_budget.consume(FIELD_NS).await;
-                match take_field(&mut fields, &[LABEL, SAMPLE, HISTOGRAM])? {
-                    Some((LABEL, content)) => _ = decode_label(content)?,
-                    Some((number, content)) => _ = decode_sample(number, content)?,
-                    None => {}
+                if let Some(Item::Sample(sample)) = message.take_item(&mut fields)? {
+                    Sample::decode(sample).map_err(decode_error)?;
                 }
             }
         }
         Ok(())
     }
-}
-
-/// Returns `None` for a sample that cannot be stored.
-fn decode_sample(number: u32, content: &[u8]) -> Result<Option<Sample>, ApiError> {
-    if number == HISTOGRAM {
-        return Ok(None);
-    }
-    Ok(Some(Sample::decode(content).map_err(decode_error)?).filter(|sample| sample.value.is_finite()))
-}
-
-fn decode_label(mut label: &[u8]) -> Result<(&[u8], &[u8]), ApiError> {
-    let mut parts: [&[u8]; 2] = [b"", b""];
-    while !label.is_empty() {
-        let Some((number, text)) = take_field(&mut label, &[1, 2])? else { continue };
-        if !text.is_ascii() && str::from_utf8(text).is_err() {
-            return Err(malformed("invalid string value: data is not UTF-8 encoded"));
-        }
-        parts[number as usize - 1] = text;
-    }
-    Ok(parts.into())
 }
 
 /// The labels of one series.
@@ -201,121 +226,18 @@ struct Labels<'a> {
 }
 
 impl<'a> Labels<'a> {
-    async fn read(&mut self, mut series: &'a [u8], yield_budget: &YieldBudget) -> Result<(), ApiError> {
+    fn clear(&mut self) {
         (self.metric, self.bytes) = (UNNAMED_METRIC_MEASUREMENT, 0);
         self.tags.clear();
-        while !series.is_empty() {
-            yield_budget.consume(FIELD_NS).await;
-            let Some((_, label)) = take_field(&mut series, &[LABEL])? else { continue };
-            let (name, value) = decode_label(label)?;
-            if name == METRIC_NAME_LABEL.as_bytes() {
-                self.metric = value;
-            }
-            if !value.is_empty() && self.bytes <= LABELS_BYTES_MAX {
-                self.bytes += name.len() + value.len() + ",=".len();
-                self.tags.push((name, value));
-            }
+    }
+
+    fn push(&mut self, name: &'a [u8], value: &'a [u8]) {
+        if name == METRIC_NAME_LABEL.as_bytes() {
+            self.metric = value;
         }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_lite::future::block_on;
-    use proptest::prelude::*;
-    use prost::encoding::bytes;
-    use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
-    use tidemark_model::series_key;
-
-    use super::super::message::Label;
-    use super::*;
-
-    fn field(number: u32, content: Vec<u8>) -> Vec<u8> {
-        let mut out = Vec::new();
-        bytes::encode(number, &content, &mut out);
-        out
-    }
-
-    /// Returns the fields of a series message.
-    fn series(labels: &[(String, String)], samples: &[(i64, f64)]) -> Vec<Vec<u8>> {
-        let labels = labels.iter().cloned().map(|(name, value)| Label { name, value }.encode_to_vec());
-        let samples = samples.iter().map(|&(timestamp, value)| Sample { value, timestamp }.encode_to_vec());
-        labels.map(|it| field(LABEL, it)).chain(samples.map(|it| field(SAMPLE, it))).collect()
-    }
-
-    /// Returns every point as a line, with any reason for its rejection, and what was skipped or went wrong.
-    fn convert(
-        message: &[u8],
-        validate_keys: bool,
-        fast_path: Option<SeriesDecoder>,
-    ) -> (Vec<String>, Vec<Option<String>>, Result<Skipped, ApiError>) {
-        struct Reasons(Vec<Option<String>>);
-        impl Sink for Reasons {
-            fn point(&mut self, point: &Point<'_>) -> SinkAction {
-                assert_eq!(point.hash, series_key::hash(point.key));
-                assert_eq!(point.layout.measurement, *series_key::measurement(point.key));
-                self.0.push(None);
-                SinkAction::Continue
-            }
-
-            fn reject(&mut self, _: u32, reason: &Rejection<'_>) {
-                self.0.push(Some(reason.to_string()));
-            }
-        }
-        let (mut lines, mut reasons) = (Vec::new(), Reasons(Vec::new()));
-        let write = async |points: Points| {
-            lines.extend((0..points.len()).map(|at| points.line(at).escape_ascii().to_string()));
-            points.step(&mut 0, &mut reasons, usize::MAX);
-        };
-        let result = block_on(Converter::new(message, validate_keys, fast_path, write).run());
-        (lines, reasons.0, result)
-    }
-
-    fn any_series() -> impl Strategy<Value = Vec<u8>> {
-        let name = prop_oneof![20 => "[a-dA_]{1,3}", 1 => "time|__name__|", 1 => "[a,= \\\\\n\x7fé]{1,2}"];
-        let value =
-            || prop_oneof![20 => "[!-+a-c/.]{1,40}", 3 => "[a-f]{100,300}", 1 => "[a,= \\\\\n\0é]{0,3}"];
-        let time = prop_oneof![9 => 1i64 << 40..1 << 41, 1 => -2i64..200, 1 => any::<i64>()];
-        let number = prop_oneof![Just(0.0), Just(f64::NAN), any::<u64>().prop_map(f64::from_bits)];
-        let labels = (prop::collection::vec((name, value()), 0..6), prop::option::weighted(0.95, value()));
-        let swap = prop::option::weighted(0.1, any::<(usize, usize)>());
-        (labels, prop::collection::vec((time, number), 0..4), swap).prop_map(
-            |((mut labels, metric), samples, swap)| {
-                labels.extend(metric.map(|metric| (METRIC_NAME_LABEL.to_owned(), metric)));
-                labels.sort();
-                let mut fields = series(&labels, &samples);
-                if let (Some((a, b)), count @ 1..) = (swap, fields.len()) {
-                    fields.swap(a % count, b % count);
-                }
-                field(SERIES, fields.concat())
-            },
-        )
-    }
-
-    #[test]
-    fn usual_series_takes_the_fast_path() {
-        let labels = [("Zone", "a"), ("__name__", "up"), ("id", &"/kubepods".repeat(20)), ("job", "node")];
-        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let message = series(&labels, &[(1 << 40, 0.0), (1 << 41, 1.5)]).concat();
-        assert!(SeriesDecoder::default().decode(&message).is_some());
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2000))]
-
-        #[test]
-        fn fast_path_agrees_with_the_general_path(
-            all_series in prop::collection::vec(any_series(), 0..5),
-            change in prop::option::of(any::<(usize, u8)>()),
-            validate_keys: bool,
-        ) {
-            let mut message = all_series.concat();
-            if let (Some((at, byte)), length @ 1..) = (change, message.len()) {
-                message[at % length] = byte;
-            }
-            let fast = convert(&message, validate_keys, Some(SeriesDecoder::default()));
-            prop_assert_eq!(fast, convert(&message, validate_keys, None));
+        if !value.is_empty() && self.bytes <= LABELS_BYTES_MAX {
+            self.bytes += name.len() + value.len() + ",=".len();
+            self.tags.push((name, value));
         }
     }
 }

@@ -6,8 +6,9 @@
 //! writer.
 
 pub(crate) mod classify;
+mod recurring;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::future::Future;
 use std::rc::Rc;
 
@@ -21,6 +22,7 @@ use super::{Consistency, WriteBackend, WriteError, WriteRequest, WriteSummary};
 use crate::cluster::Nodes;
 use crate::cores::{CoreRequest, Cores};
 use classify::{RejectedLine, find_rejected_lines, find_rejected_points};
+use recurring::RecurringNames;
 
 /// Only this many bytes of a body are checked.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -99,13 +101,14 @@ pub struct RejectCollector {
     meta_view: Rc<OnceCell<View>>,
     /// The estimated size of the queued writes. While it is full, no more are recorded. Also set by `run`.
     memory: Rc<OnceCell<Pool>>,
+    recurring: Rc<RefCell<RecurringNames>>,
 }
 
 impl Default for RejectCollector {
     fn default() -> Self {
         // `memory` bounds this channel.
         let (sender, receiver) = flume::unbounded();
-        Self { sender, receiver, meta_view: Rc::default(), memory: Rc::default() }
+        Self { sender, receiver, meta_view: Rc::default(), memory: Rc::default(), recurring: Rc::default() }
     }
 }
 
@@ -157,6 +160,23 @@ impl RejectCollector {
                 .sum();
             self.add(request, bytes, || (Payload::Rejected(rejected), senders()));
         }
+    }
+
+    /// Queues the names of metrics that are rejected at every scrape, unless they were listed recently.
+    pub(crate) fn record_recurring<'n>(
+        &self,
+        request: &WriteRequest<'_>,
+        names: impl Iterator<Item = &'n [u8]>,
+        reason: &str,
+        senders: impl FnOnce() -> Senders,
+    ) {
+        // A name that the queue cannot take must remain due.
+        let has_room = self.memory.get().is_some_and(|pool| pool.free() > 0);
+        let policy = request.destination_id.and_then(|id| id.retention_policy);
+        let Some(policy) = policy.filter(|_| has_room) else { return };
+        let due = names.filter(|name| self.recurring.borrow_mut().admit(policy.0, name, request.now));
+        let rejected = due.map(|name| RejectedLine::new(0, name, reason.to_owned())).collect();
+        self.record_unparsable(request, rejected, senders);
     }
 
     fn add(&self, request: &WriteRequest<'_>, bytes: usize, build: impl FnOnce() -> (Payload, Senders)) {
