@@ -15,9 +15,11 @@ use hashbrown::HashMap;
 use tidemark_engine::data::{Batch, BatchBuilder};
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
+use tidemark_line_protocol::points::SAMPLE_FIELD;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_model::MARKER_FIELD;
 
 use super::durable::Collector;
 use super::series_gate::SeriesGate;
@@ -267,6 +269,7 @@ impl Router {
     pub(crate) fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
         if let Some((row, reason)) = &outcome.first_dropped {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
+            self.drops.by_owners += u64::from(outcome.dropped);
             self.drops.record(line, u64::from(outcome.dropped), || format_drop_reason(reason));
         }
     }
@@ -452,6 +455,8 @@ impl PendingBatch {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct DroppedPoints {
     pub count: u64,
+    /// The part of `count` that was routed.
+    pub by_owners: u64,
     /// The lowest line number that was dropped, and the reason.
     first_dropped: Option<(u32, String)>,
     violations: Option<Box<Violations>>,
@@ -488,7 +493,7 @@ pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
             return format!(
                 "too many measurement and field names in the shard group: cannot add field \"{}\" on \
                  measurement \"{}\"; drop unused ones or raise [engine] memory",
-                String::from_utf8_lossy(&new.field),
+                String::from_utf8_lossy(if new.field == MARKER_FIELD { SAMPLE_FIELD } else { &new.field }),
                 String::from_utf8_lossy(&new.measurement)
             );
         }

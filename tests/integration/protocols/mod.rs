@@ -12,6 +12,7 @@ mod malformed;
 mod newer_apis;
 mod prometheus;
 pub mod prometheus_markers;
+mod prometheus_v2;
 mod refused;
 mod rejects;
 mod request_memory;
