@@ -7,8 +7,8 @@ use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
-use super::message::{Label, Sample};
 use super::{NameMatcher, labels};
+use crate::http::prometheus::message::{Label, Sample};
 
 /// Snappy compresses blocks of this size independently, so they can be concatenated.
 const BLOCK_BYTES: usize = 64 << 10;
