@@ -33,6 +33,7 @@ pub mod derive;
 pub mod filter;
 pub mod gather;
 mod groups;
+pub mod label_set;
 pub mod merge_queue;
 pub(crate) mod merger;
 mod open_chunk;

@@ -31,7 +31,8 @@ pub struct ScanRequest {
     pub rows: Option<Expr>,
     /// The output columns, in order. A row is omitted if all of its `Field` columns are absent.
     pub columns: Vec<ScanColumn>,
-    /// The `GROUP BY` tags, in the order of [`ScanGroup::values`].
+    /// The `GROUP BY` tags, in the order of [`ScanGroup::values`], or only
+    /// [`label_set::DIMENSION`](super::label_set::DIMENSION).
     pub dimensions: Vec<Vec<u8>>,
     pub descending: bool,
     /// Replaces the columns by computed ones, step by step. Not allowed with [`ScanOutput::Rows`].

@@ -107,7 +107,7 @@ impl SeriesList {
             check_series_limit(count, request.series_max)?;
             run.series.fit_pages(&mut pages_left);
             (0..run.series.len()).for_each(|at| run.keys.push(encoder.encode(run.series.get(at).key)));
-            sources.yield_budget.consume(KEY_NS * (run.keys.len() * request.dimensions.len()) as u64).await;
+            sources.yield_budget.consume(encoder.cost_ns() * run.keys.len() as u64).await;
             list.add(&mut run, after, descending);
             while list.bytes > bytes_max {
                 list.evict(context).await;

@@ -5,6 +5,7 @@
 
 use std::cmp::Ordering;
 
+use super::label_set;
 use super::request::ScanGroup;
 use crate::data::TagNames;
 use crate::task::YieldBudget;
@@ -17,6 +18,8 @@ const HEAD_BYTES: usize = 16;
 const STEP_KEYS: usize = 1024;
 /// Approximate cost in nanoseconds of building or sorting a key.
 pub(crate) const KEY_NS: u64 = 100;
+/// The same for building a label set, which takes all tags of a series.
+const LABEL_SET_NS: u64 = 8 * KEY_NS;
 
 /// Finds the tag sets of series.
 pub(crate) struct KeyEncoder {
@@ -24,6 +27,8 @@ pub(crate) struct KeyEncoder {
     ranges: Vec<(usize, usize)>,
     values: Vec<Vec<u8>>,
     key: Vec<u8>,
+    /// A buffer, if the scan groups by label set.
+    label_set: Option<Vec<u8>>,
 }
 
 impl KeyEncoder {
@@ -33,13 +38,22 @@ impl KeyEncoder {
             ranges: vec![(0, 0); dimensions.len()],
             values: Vec::new(),
             key: Vec::new(),
+            label_set: label_set::is_grouped_by(dimensions).then(Vec::new),
         }
+    }
+
+    /// Returns the approximate cost of [`Self::encode`] in nanoseconds.
+    pub(crate) fn cost_ns(&self) -> u64 {
+        if self.label_set.is_some() { LABEL_SET_NS } else { KEY_NS * self.ranges.len() as u64 }
     }
 
     /// Returns the key of a series' tag set.
     pub(crate) fn encode(&mut self, series: &[u8]) -> &[u8] {
         self.key.clear();
-        if self.names.locate_all(series, |at, range| self.ranges[at] = range) {
+        if let Some(labels) = &mut self.label_set {
+            label_set::encode_key(series, labels);
+            put_value(labels, &mut self.key);
+        } else if self.names.locate_all(series, |at, range| self.ranges[at] = range) {
             self.ranges.iter().for_each(|(start, end)| put_value(&series[*start..*end], &mut self.key));
         } else {
             self.names.values_into(series, &mut self.values);

@@ -8,10 +8,11 @@ use std::ops::Range;
 
 use super::budget::Budget;
 use super::context::ReadContext;
+use super::label_set;
 use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
 use super::series_list::SeriesList;
-use super::source::{AccessPattern, SeriesRef, SeriesRun, SeriesStream, Sources};
+use super::source::{AccessPattern, KeyCondition, SeriesRef, SeriesRun, SeriesStream, Sources};
 use super::tag_set_key;
 use crate::data::TagFilter;
 use crate::disk::Disk;
@@ -188,23 +189,26 @@ pub(crate) fn check_series_limit(series_count: u64, max: u64) -> Result<()> {
 /// Selects the series of one tag set.
 pub(crate) struct TagSetFilter {
     tags: Option<TagFilter>,
-    /// The value of the dimension `_name`. It cannot be in `tags`, where it would stand for the measurement.
-    name_tag: Option<Vec<u8>>,
+    condition: Option<KeyCondition>,
 }
 
 impl TagSetFilter {
     pub(crate) fn new(request: &ScanRequest, group: &ScanGroup) -> Self {
         if request.dimensions.is_empty() {
-            return Self { tags: request.series.clone(), name_tag: None };
+            return Self { tags: request.series.clone(), condition: None };
         }
-        let (mut parts, mut name_tag) = (Vec::from_iter(request.series.clone()), None);
+        let (mut parts, mut condition) = (Vec::from_iter(request.series.clone()), None);
         for (name, value) in request.dimensions.iter().zip(group.values.iter().cloned()) {
             match name.as_slice() {
-                MEASUREMENT => name_tag = Some(value),
+                MEASUREMENT => condition = Some(KeyCondition::NameTag(value)),
+                label_set::DIMENSION => {
+                    parts.extend(label_set::filters(&value));
+                    condition = Some(KeyCondition::LabelSet(value));
+                }
                 _ => parts.push(TagFilter::Equal { name: name.clone(), value }),
             }
         }
-        Self { tags: Some(TagFilter::And(parts)), name_tag }
+        Self { tags: Some(TagFilter::And(parts)), condition }
     }
 
     pub(crate) async fn series<D: Disk>(
@@ -212,6 +216,6 @@ impl TagSetFilter {
         sources: &Sources<D>,
         access_pattern: AccessPattern,
     ) -> Result<SeriesStream<D>> {
-        Ok(sources.series(self.tags.as_ref(), access_pattern).await?.with_name_tag(self.name_tag.clone()))
+        Ok(sources.series(self.tags.as_ref(), access_pattern).await?.with_condition(self.condition.clone()))
     }
 }

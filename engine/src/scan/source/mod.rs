@@ -45,7 +45,7 @@ pub(crate) use self::list::Listed;
 pub(crate) use self::open::{FEW_FILES, PAGE_BYTES, ShardFiles};
 pub(crate) use self::read::StoredRows;
 pub(crate) use self::run::{SeriesInSource, SeriesLocation, SeriesRef, SeriesRun};
-pub(crate) use self::series::SeriesStream;
+pub(crate) use self::series::{KeyCondition, SeriesStream};
 pub(crate) use self::statistics::BlockStatistics;
 pub use self::tombstones::FileTombstones;
 pub(crate) use self::unread::UnreadBlock;

@@ -15,6 +15,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::{MEASUREMENT, MatchCost, TagMatcher};
+use crate::scan::label_set;
 use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprint};
 
 /// A stream of series in key order, returned by [`Sources::series`].
@@ -28,8 +29,28 @@ pub(crate) struct SeriesStream<D: Disk> {
     heads: Heads,
     /// A buffer that is reused for each index entry read from a file.
     entry: SeriesEntry,
-    /// The required value of the stored tag `_name`.
-    name_tag: Option<Vec<u8>>,
+    condition: Option<KeyCondition>,
+}
+
+/// A condition on series keys that no tag filter can express.
+#[derive(Clone)]
+pub(crate) enum KeyCondition {
+    /// The value of the stored tag `_name`. In a filter, that name stands for the measurement.
+    NameTag(Vec<u8>),
+    LabelSet(Vec<u8>),
+}
+
+impl KeyCondition {
+    fn matches(&self, key: &[u8]) -> bool {
+        match self {
+            Self::NameTag(value) => *series_key::tag_value(key, MEASUREMENT).unwrap_or_default() == **value,
+            Self::LabelSet(expected) => {
+                let mut labels = Vec::with_capacity(expected.len());
+                label_set::encode_key(key, &mut labels);
+                labels == *expected
+            }
+        }
+    }
 }
 
 /// A file that has the same series as a scanned file, and so does not need to be scanned.
@@ -180,16 +201,16 @@ impl<D: Disk> SeriesStream<D> {
     ) -> Result<Self> {
         let match_cost = matcher.cost();
         let (heads, entry) = Default::default();
-        let mut stream = Self { inputs, mirrors, matcher, match_cost, heads, entry, name_tag: None };
+        let mut stream = Self { inputs, mirrors, matcher, match_cost, heads, entry, condition: None };
         for source in 0..sources.sources.len() {
             stream.advance(sources, source as u32).await?;
         }
         Ok(stream)
     }
 
-    /// Omits from runs the series whose stored tag `_name` has another value. No tag filter can test it.
-    pub(crate) fn with_name_tag(self, name_tag: Option<Vec<u8>>) -> Self {
-        Self { name_tag, ..self }
+    /// Omits from runs the series that do not meet `condition`.
+    pub(crate) fn with_condition(self, condition: Option<KeyCondition>) -> Self {
+        Self { condition, ..self }
     }
 
     /// Returns the next series. Scans use [`next_run`](Self::next_run).
@@ -237,8 +258,7 @@ impl<D: Disk> SeriesStream<D> {
         {
             let (locations, length) = (series.locations.as_mut_slice(), run.len());
             locations.sort_unstable_by_key(|location| location.occurrence);
-            let name_tag = || series_key::tag_value(&series.key, MEASUREMENT).unwrap_or_default();
-            if self.name_tag.as_deref().is_none_or(|value| name_tag() == value) {
+            if self.condition.as_ref().is_none_or(|condition| condition.matches(&series.key)) {
                 let take = |it: &mut SeriesLocation| SeriesLocation { blocks: it.blocks.take(), ..*it };
                 run.push(&series.key, locations.iter_mut().map(take));
             }
@@ -265,7 +285,7 @@ impl<D: Disk> SeriesStream<D> {
     fn takes_all(&self, sources: &Sources<D>) -> bool {
         matches!(self.matcher, TagMatcher::Constant(true))
             && sources.page_share.is_none()
-            && self.name_tag.is_none()
+            && self.condition.is_none()
     }
 
     /// Does the work of [`advance`](Self::advance) if that needs no waiting, and returns whether it did.

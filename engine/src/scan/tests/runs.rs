@@ -44,3 +44,30 @@ fn aggregates_of_many_tag_sets_do_not_depend_on_the_budget() {
         assert!(by_key == in_passes);
     }
 }
+
+#[test]
+fn label_sets_do_not_depend_on_the_budget() {
+    let mut builder = BatchBuilder::new();
+    let layout = builder.add_layout(b"m", [(FieldType::Float, &b"f"[..])]);
+    // One label set has too many series for the small budget, and is a subset of the other two.
+    let same = (0..3_000).map(|at| format!("m,__name__=n{at},_name=x,a=1"));
+    let others = ["m,_name=x,a=1,b=1", "m,A=1,_name=x,a=1"].map(str::to_owned);
+    for (time, key) in (0..).zip(same.chain(others)) {
+        let series = builder.add_series(series_key::hash(key.as_bytes()), key.as_bytes());
+        let mut values = Vec::new();
+        put_value(&mut values, &Value::Float(1.0));
+        builder.add_row(series, layout, time, &values);
+    }
+    let shard = Shard::<SimDisk>::new(ShardRef { shard: ShardId(0), group: ShardGroupId(0) });
+    shard.insert(&builder.finish(1, 1), 0, 1);
+    for budget_bytes in [64 << 20, 400_000] {
+        let cache = block_on(shard.view(&SimDisk::new(1), &BlockCache::new(1 << 20))).unwrap().cache;
+        let (columns, dimensions) = (vec![field("f", FieldType::Float)], vec![label_set::DIMENSION.to_vec()]);
+        let request = request(ScanOutput::Rows { limit: 0, lookahead: false });
+        let request = ScanRequest { columns, dimensions, budget_bytes, ..request };
+        let chunks = block_on(run(vec![ShardSources { files: Vec::new(), cache }], request)).unwrap();
+        let times = collect_rows(&chunks, 1).into_iter().map(|(_, rows)| rows.into_iter().map(|row| row.0));
+        let times = Vec::from_iter(times.map(Vec::from_iter));
+        assert!(times == [vec![3_001], Vec::from_iter(0..3_000), vec![3_000]], "{budget_bytes} bytes");
+    }
+}
