@@ -8,7 +8,7 @@
 //!    MessagePack.
 //!
 //! [`select`] drives these steps, and [`context`] enforces limits and cancellation. [`show`] runs schema
-//! queries, whose conditions become [`tag_filter`]s.
+//! queries, whose conditions become [`tag_filter`]s. [`samples`] reads series for Prometheus.
 //!
 //! This crate reads data only through [`DataSource`] and returns results only through [`ResultSink`]. It must
 //! not know about HTTP, sockets, the runtime, or how a scan reaches a core or a replica.
@@ -26,6 +26,7 @@ mod plan;
 mod reject;
 pub mod result;
 mod rows;
+pub mod samples;
 mod select;
 pub mod show;
 pub mod source;

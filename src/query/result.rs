@@ -148,6 +148,9 @@ pub trait ResultSink {
         false
     }
 
+    /// Tells whether the following [samples](crate::samples) are in label order, which they are at first.
+    fn set_ordered(&mut self, _is_ordered: bool) {}
+
     /// Accepts a chunk, waiting until there is capacity for it.
     fn series(&mut self, series: Series) -> Sending<'_>;
 

@@ -19,8 +19,8 @@ use super::read_ahead::StepSource;
 use crate::context::{Limits, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::plan::{MeasurementScan, Plan};
-use crate::source::DataSource;
 use crate::source::merge_schema::merge_schema_replies;
+use crate::source::{DataSource, PolicyName};
 use crate::window::time_range;
 
 /// Maximum number of tag sets that are pushed down as a filter. It is small because the cores compare every
@@ -123,7 +123,15 @@ async fn fetch_series_keys<D: DataSource>(
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
     let request = SchemaQuery { limit, ..scan.request(kind, time, budget_bytes) };
-    let replies = storage.query_schema(&scan.measurement.policy, &request).await?;
+    query_series_keys(storage, &scan.measurement.policy, &request).await
+}
+
+async fn query_series_keys<D: DataSource>(
+    storage: &StepSource<'_, D>,
+    policy: &PolicyName,
+    request: &SchemaQuery,
+) -> Result<Vec<Vec<u8>>> {
+    let replies = storage.query_schema(policy, request).await?;
     match merge_schema_replies(replies, &YieldBudget::new()).await {
         None => Ok(Vec::new()),
         Some(SchemaQueryReply::Series(keys)) => Ok(keys),
@@ -139,15 +147,25 @@ pub(crate) async fn check_series_limit<D: DataSource>(
     plan: &Plan,
     limits: &Limits,
 ) -> Result<()> {
-    let max = limits.series_max;
+    let time = time_range(plan.read_range.0, plan.read_range.1);
+    let series = |time| scan.request(SchemaQueryKind::Series, time, limits.budget_bytes);
+    check_series_count(storage, &scan.measurement.policy, time, series, limits.series_max).await
+}
+
+/// Like [`check_series_limit`]. `series` returns the query for the series of a shard group's range.
+pub(crate) async fn check_series_count<D: DataSource>(
+    storage: &StepSource<'_, D>,
+    policy: &PolicyName,
+    time: TimeRange,
+    series: impl Fn(TimeRange) -> SchemaQuery,
+    max: u64,
+) -> Result<()> {
     if max == 0 {
         return Ok(());
     }
-    for time in
-        storage.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
-    {
-        let keys = series_keys(storage, scan, time, max.saturating_add(1), limits.budget_bytes).await?;
-        if keys.len() as u64 > max {
+    for time in storage.group_ranges(policy, time) {
+        let request = SchemaQuery { limit: max.saturating_add(1), ..series(time) };
+        if query_series_keys(storage, policy, &request).await?.len() as u64 > max {
             return Err(QueryError::TooManySeries { requested: max.saturating_add(1), max });
         }
     }

@@ -1,0 +1,249 @@
+//! Reads series as Prometheus sees them: one per label set, with at most one sample per millisecond.
+//!
+//! The sink gets chunks whose `tags` are the labels, including `__name__`, and which [`columns`] takes apart.
+//! Series come in label order, except where [`ResultSink::set_ordered`] says otherwise:
+//!
+//! - The cores sort each measurement by [`label_set`], and measurements are read in the order of their names.
+//! - A series with a label that sorts before `__name__`, such as `UUID`, precedes all that have none. Such
+//!   series are read first, and are unordered if they come from several measurements.
+//! - Below feature level 6, the cores group by tag keys, and all series are unordered.
+
+mod rows;
+mod selector;
+pub mod xor;
+
+use std::borrow::Cow;
+
+use tidemark_engine::data::TagFilter;
+use tidemark_engine::scan::label_set::{self, Labels, METRIC_NAME};
+use tidemark_engine::scan::request::{
+    MeasurementSchema, ScanColumn, ScanGroup, ScanOutput, ScanRequest, SchemaQuery, SchemaQueryKind,
+    SchemaQueryReply,
+};
+use tidemark_engine::task::YieldBudget;
+use tidemark_influxql::ast::{SelectStatement, Source};
+use tidemark_model::{FieldType, MARKER_FIELD};
+
+use self::rows::Samples;
+pub use self::rows::columns;
+pub use self::selector::{Matcher, Selector, Values};
+use crate::context::QueryContext;
+use crate::error::{Result, bail};
+use crate::exec::merge::MergedScan;
+use crate::exec::read_ahead::{ReadAhead, StepSource};
+use crate::exec::series_limit::check_series_count;
+use crate::result::ResultSink;
+use crate::source::merge_schema::merge_schema_replies;
+use crate::source::{ChunkStream, DataSource, PolicyName, resolve_policy};
+use crate::tag_filter::value_filter;
+
+const VALUE_FIELD: &[u8] = b"value";
+
+/// Estimated costs in nanoseconds, including the sink's: of a sample, and of a chunk or a measurement.
+const SAMPLE_NS: u64 = 20;
+const CHUNK_NS: u64 = 2_000;
+
+/// Sends the series of `selector` to `sink`, from the retention policy that `statement` reads.
+///
+/// `warning` is asked before the first series, so that the sink can refuse a read before it has any output.
+pub async fn read_samples<D: DataSource>(
+    source: &D,
+    statement: &SelectStatement,
+    selector: &Selector,
+    context: &QueryContext,
+    warning: &dyn Fn() -> Option<String>,
+    sink: &mut dyn ResultSink,
+) -> Result<()> {
+    let [Source::Measurement(measurement)] = statement.sources.as_slice() else {
+        bail!("BUG: a remote read must have one source");
+    };
+    let read = Read { source, policy: resolve_policy(source, measurement)?, selector, context };
+    let schemas = read.schemas().await?;
+    if let Some(text) = warning() {
+        sink.message("warning", &text).await?;
+    }
+    let all = |part| schemas.iter().map(move |schema| (schema, part));
+    if !selector.has_label_sets || schemas.iter().any(|it| str::from_utf8(&it.measurement).is_err()) {
+        sink.set_ordered(false);
+        return read.send(&Vec::from_iter(all(Part::Whole)), sink).await;
+    }
+    if schemas.len() == 1 {
+        return read.send(&Vec::from_iter(all(Part::Whole)), sink).await;
+    }
+    let early = Vec::from_iter(all(Part::Early).filter(|(schema, _)| early_keys(schema).next().is_some()));
+    sink.set_ordered(early.len() < 2);
+    read.send(&early, sink).await?;
+    sink.set_ordered(true);
+    read.send(&Vec::from_iter(all(Part::Late)), sink).await
+}
+
+/// The series of a measurement that one scan reads.
+#[derive(Clone, Copy)]
+enum Part {
+    Whole,
+    /// Those with one of the [`early_keys`].
+    Early,
+    Late,
+}
+
+/// Returns the tag keys that sort before `__name__`.
+fn early_keys(schema: &MeasurementSchema) -> impl Iterator<Item = &Vec<u8>> {
+    schema.tag_keys.iter().filter(|key| String::from_utf8_lossy(key).as_bytes() < METRIC_NAME)
+}
+
+/// Returns the dimensions for nodes that cannot group by label set.
+fn label_keys(schema: &MeasurementSchema) -> impl Iterator<Item = &Vec<u8>> {
+    schema.tag_keys.iter().filter(|key| *key != METRIC_NAME)
+}
+
+struct Read<'a, D> {
+    source: &'a D,
+    policy: PolicyName,
+    selector: &'a Selector,
+    context: &'a QueryContext,
+}
+
+impl<D: DataSource> Read<'_, D> {
+    /// Returns the matching measurements that may have samples, sorted by name.
+    async fn schemas(&self) -> Result<Vec<MeasurementSchema>> {
+        let (selector, measurements) = (self.selector, self.selector.listed_names());
+        if selector.time.is_empty() || measurements.as_ref().is_some_and(Vec::is_empty) {
+            return Ok(Vec::new());
+        }
+        let request = SchemaQuery {
+            shards: Vec::new(),
+            series: selector.name_filter.clone().filter(|_| measurements.is_none()),
+            measurements,
+            time: selector.time,
+            kind: if selector.has_label_sets {
+                SchemaQueryKind::StoredSchema
+            } else {
+                SchemaQueryKind::Schema
+            },
+            limit: 0,
+            budget_bytes: self.context.limits().budget_bytes,
+        };
+        let replies = self.source.query_schema(&self.policy, &request).await?;
+        let mut matching = Vec::new();
+        if let Some(SchemaQueryReply::Schema(all)) = merge_schema_replies(replies, &YieldBudget::new()).await
+        {
+            for schema in all {
+                self.context.consume_cpu_budget(CHUNK_NS + selector.cost_ns()).await?;
+                if schema.fields.iter().any(|(name, _)| name == VALUE_FIELD || name == MARKER_FIELD)
+                    && selector.name_matchers.iter().all(|matcher| matcher.matches(&schema.measurement))
+                {
+                    matching.push(schema);
+                }
+            }
+        }
+        Ok(matching)
+    }
+
+    async fn send(&self, scans: &[(&MeasurementSchema, Part)], sink: &mut dyn ResultSink) -> Result<()> {
+        let mut ahead = ReadAhead::new(self.source, self.context, scans.len());
+        for (index, (schema, _)) in scans.iter().enumerate() {
+            let opened =
+                ahead.take(index, |at, storage| Box::pin(self.open(scans[at].0, scans[at].1, storage)));
+            let scan = opened.await?;
+            self.send_scan(schema, scan, &mut || ahead.reclaim_memory(), sink).await?;
+        }
+        Ok(())
+    }
+
+    async fn open(
+        &self,
+        schema: &MeasurementSchema,
+        part: Part,
+        storage: StepSource<'_, D>,
+    ) -> Result<MergedScan<D::Stream>> {
+        let (limits, selector) = (self.context.limits(), self.selector);
+        let has_key = |is_set| early_keys(schema).map(move |key| value_filter("", key.clone(), is_set));
+        let mut filters = selector.tags.clone();
+        match part {
+            Part::Whole => {}
+            Part::Early => filters.push(TagFilter::any(has_key(true))),
+            Part::Late => filters.extend(has_key(false)),
+        }
+        let request = ScanRequest {
+            shards: Vec::new(),
+            measurement: schema.measurement.clone(),
+            time: selector.time,
+            series: if filters.len() > 1 { Some(TagFilter::all(filters)) } else { filters.pop() },
+            rows: None,
+            columns: vec![
+                ScanColumn::Field { name: VALUE_FIELD.to_vec(), as_type: FieldType::Float, cast: true },
+                ScanColumn::Field { name: MARKER_FIELD.to_vec(), as_type: FieldType::Integer, cast: false },
+            ],
+            dimensions: match selector.has_label_sets {
+                true => vec![label_set::DIMENSION.to_vec()],
+                false => label_keys(schema).cloned().collect(),
+            },
+            descending: false,
+            derivations: Vec::new(),
+            output: ScanOutput::Rows { limit: 0, lookahead: false },
+            budget_bytes: limits.budget_bytes,
+            series_max: limits.series_max,
+        };
+        let series = |time| SchemaQuery {
+            shards: Vec::new(),
+            measurements: Some(vec![request.measurement.clone()]),
+            time,
+            series: request.series.clone(),
+            kind: SchemaQueryKind::Series,
+            limit: 0,
+            budget_bytes: limits.budget_bytes,
+        };
+        check_series_count(&storage, &self.policy, request.time, series, limits.series_max).await?;
+        Ok(MergedScan::new(storage.scan(&self.policy, &request).await?, false))
+    }
+
+    /// Sends each chunk only once the next is known, because a millisecond can span both.
+    async fn send_scan(
+        &self,
+        schema: &MeasurementSchema,
+        mut scan: MergedScan<impl ChunkStream>,
+        reclaim_memory: &mut dyn FnMut(),
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        // The labels are `None` if the selector rejects them.
+        let mut held: Option<(ScanGroup, Option<Labels>, Samples)> = None;
+        while let Some(chunk) = scan.next(None).await? {
+            let rows = chunk.times.len() as u64;
+            self.context.count_points(rows)?;
+            let samples = Samples::new(chunk.times, chunk.columns)?;
+            let labels = match held.take() {
+                Some((group, labels, mut previous)) if group == chunk.group => {
+                    previous.yield_to(&samples);
+                    previous.send(labels.clone(), sink).await?;
+                    labels
+                }
+                other => {
+                    if let Some((_, labels, previous)) = other {
+                        previous.send(labels, sink).await?;
+                    }
+                    self.selector.finish_labels(self.labels(schema, &chunk.group))
+                }
+            };
+            held = Some((chunk.group, labels, samples));
+            reclaim_memory();
+            self.context.consume_cpu_budget(CHUNK_NS + self.selector.cost_ns() + SAMPLE_NS * rows).await?;
+        }
+        self.context.record_scan_peak(scan.peak_bytes());
+        drop(scan);
+        match held {
+            Some((_, labels, last)) => last.send(labels, sink).await,
+            None => Ok(()),
+        }
+    }
+
+    fn labels(&self, schema: &MeasurementSchema, group: &ScanGroup) -> Labels {
+        if let ([encoded], true) = (group.values.as_slice(), self.selector.has_label_sets) {
+            return label_set::decode(encoded);
+        }
+        let tags =
+            label_keys(schema).zip(&group.values).map(|(key, value)| (Cow::from(key), Cow::from(value)));
+        let mut encoded = Vec::new();
+        label_set::encode(Cow::from(&schema.measurement), tags, &mut encoded);
+        label_set::decode(&encoded)
+    }
+}
