@@ -48,7 +48,7 @@ fn aggregates_of_many_tag_sets_do_not_depend_on_the_budget() {
 #[test]
 fn label_sets_do_not_depend_on_the_budget() {
     let mut builder = BatchBuilder::new();
-    let layout = builder.add_layout(b"m", [(FieldType::Float, &b"f"[..])]);
+    let layout = builder.add_layout(b"m", [(FieldType::Float, &b"f"[..])].into_iter());
     // One label set has too many series for the small budget, and is a subset of the other two.
     let same = (0..3_000).map(|at| format!("m,__name__=n{at},_name=x,a=1"));
     let others = ["m,_name=x,a=1,b=1", "m,A=1,_name=x,a=1"].map(str::to_owned);
