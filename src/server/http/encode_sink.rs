@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use flume::r#async::SendFut;
 use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::encode::parallel::EncodeQueue;
 use tidemark_query::encode::{EncodedRows, Encoder, Format, Options, Piece};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Sending, Series};
 
+use super::chunks::{ChunkSender, ResponseChunk};
 use super::spill::{SpillDirectory, SpillFile};
 use crate::cores::{Cores, counters};
 
@@ -45,35 +45,6 @@ const SPILLED_CHUNK_BYTES: u64 = STREAM_BYTES / 6;
 const CELL_BYTES: usize = 16;
 const PRETTY_FACTOR: u64 = 6;
 
-pub(super) enum ResponseChunk {
-    More(Bytes),
-    Last(Bytes),
-    /// Replaces the whole response. The request has had no effect, and the client should send it again.
-    Overloaded,
-}
-
-/// Sends chunks in order. A statement that is killed or times out while it waits for a slow client drops its
-/// future, which must not lose the chunk.
-struct ChunkSender {
-    channel: flume::Sender<ResponseChunk>,
-    sending: Option<SendFut<'static, ResponseChunk>>,
-}
-
-impl ChunkSender {
-    async fn send(&mut self, make_chunk: impl FnOnce() -> ResponseChunk) -> Result<()> {
-        self.complete().await?;
-        self.sending = Some(self.channel.clone().into_send_async(make_chunk()));
-        self.complete().await
-    }
-
-    async fn complete(&mut self) -> Result<()> {
-        let Some(sending) = &mut self.sending else { return Ok(()) };
-        let sent = sending.await;
-        self.sending = None;
-        sent.map_err(|_| QueryError::Aborted)
-    }
-}
-
 pub(super) struct EncodeSink {
     pub encoder: Encoder,
     pub cores: Cores,
@@ -100,7 +71,7 @@ pub(super) struct EncodeSink {
 impl EncodeSink {
     pub(super) fn new(
         options: Options,
-        chunks: flume::Sender<ResponseChunk>,
+        chunks: ChunkSender,
         cores: Cores,
         spills: Rc<SpillDirectory>,
     ) -> Self {
@@ -108,7 +79,7 @@ impl EncodeSink {
             encoder: Encoder::new(options),
             cores,
             options,
-            chunks: ChunkSender { channel: chunks, sending: None },
+            chunks: chunks,
             charge: Reservation::default(),
             earlier: None,
             has_sent: false,
@@ -269,7 +240,7 @@ impl EncodeSink {
     /// Replaces the response with a refusal. Returns false if it is too late for that.
     pub(super) fn refuse(&self, is_mutation: bool) -> bool {
         let has_written = is_mutation && self.charge.account().is_committed();
-        !self.has_sent && !has_written && self.chunks.channel.try_send(ResponseChunk::Overloaded).is_ok()
+        !self.has_sent && !has_written && self.chunks.try_refuse()
     }
 
     /// Sends the end of the response.
@@ -360,28 +331,5 @@ impl ResultSink for EncodeSink {
             self.encoder.message(level, text);
             Ok(())
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_lite::StreamExt;
-    use futures_lite::future::{block_on, poll_once, zip};
-
-    use super::*;
-
-    #[test]
-    fn chunk_of_a_canceled_statement_is_still_sent() {
-        let (channel, receiver) = flume::bounded(1);
-        let mut sender = ChunkSender { channel, sending: None };
-        let chunk = |text: &'static str| move || ResponseChunk::More(text.into());
-        assert_eq!(block_on(poll_once(sender.send(chunk("a")))), Some(Ok(())));
-        assert_eq!(block_on(poll_once(sender.send(chunk("b")))), None);
-        let received = receiver.stream().filter_map(|chunk| match chunk {
-            ResponseChunk::More(bytes) | ResponseChunk::Last(bytes) => Some(bytes),
-            ResponseChunk::Overloaded => None,
-        });
-        let last = async move { sender.send(chunk("c")).await };
-        assert_eq!(block_on(zip(last, received.collect::<Vec<_>>())).1, ["a", "b", "c"]);
     }
 }

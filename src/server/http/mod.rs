@@ -10,6 +10,7 @@
 mod access_log;
 mod audit;
 pub(crate) mod auth;
+mod chunks;
 mod cluster;
 mod console;
 mod continuous_query;

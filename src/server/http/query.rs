@@ -7,25 +7,22 @@
 //! metadata has run.
 
 use std::borrow::Cow;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
-use futures_lite::{Stream, StreamExt};
-use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Method, Response};
+use http::Method;
+use http::header::HeaderValue;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::{Query, ResolvedStatement, Statement, bounded_name};
 use tidemark_memory::Reservation;
-use tidemark_net::http1::{Cancellation, RequestBody, ResponseBody};
+use tidemark_net::http1::{Cancellation, RequestBody};
 use tidemark_query::encode::{Epoch, Options};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::audit::describe_statements;
-use super::encode_sink::{EncodeSink, ResponseChunk};
+use super::chunks::respond_in_chunks;
+use super::encode_sink::EncodeSink;
 use super::head::Change;
 use super::parameters::{SafetyParameter, trim_query};
 use super::query_text::{ParsedQuery, TOO_MANY_LARGE_QUERIES};
@@ -38,9 +35,6 @@ use crate::statement::executor::{Executor, RequestContext, is_mutation};
 
 /// The default `chunk_size`.
 const CHUNK_ROWS: usize = 10_000;
-
-/// Maximum response chunks queued for the connection.
-const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// After this many statements, a request moves to the scheduler's task queue for long queries. Normally a
 /// query moves there once it has used enough CPU time, but statements do most of their work in other tasks,
@@ -85,6 +79,7 @@ impl Http {
             wants_advice: parameters.is_true("advice"),
             keeps_stored_types: parameters.is_true("stored_types"),
             regex_bytes,
+            remote_read: None,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
         head.change.replace(describe_statements(&statements));
@@ -195,10 +190,8 @@ impl Http {
         options: Options,
         cancellation: Cancellation,
     ) -> HttpResult {
-        let (chunks, receiver) = flume::bounded(QUEUED_CHUNKS_MAX);
-        let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));
-        let query = async move {
+        let query = |chunks, cancelled: flume::Receiver<()>| async move {
             let sink = EncodeSink::new(options, chunks, http.cores.clone(), Rc::clone(&http.spills));
             let run = run_statements(&executor, &statements, &context, sink, cancellation);
             let cancelled = async {
@@ -211,26 +204,8 @@ impl Http {
             }
             drop(memory);
         };
-        let output = receiver.clone();
-        self.cores.runtime().begin_query(query, move || !output.is_empty()).await;
-        let first = receiver.recv_async().await;
         let content_type = HeaderValue::from_static(options.format.content_type());
-        match first {
-            Ok(ResponseChunk::Last(bytes)) => Ok(reply::with_body(200, content_type, bytes)),
-            Ok(ResponseChunk::More(bytes)) => {
-                let rest = ChunkStream {
-                    receiver: receiver.into_stream(),
-                    is_finished: false,
-                    _cancel_guard: cancel_guard,
-                };
-                let body_stream = futures_lite::stream::once(Ok(bytes)).chain(rest);
-                let mut reply = Response::new(ResponseBody::chunks(body_stream));
-                reply.headers_mut().insert(CONTENT_TYPE, content_type);
-                Ok(reply)
-            }
-            Ok(ResponseChunk::Overloaded) => Err(ApiError::overload(QueryError::Overloaded.to_string())),
-            Err(_) => Err(ApiError::internal("the query ended without a response")),
-        }
+        respond_in_chunks(self.cores.runtime(), content_type, query).await
     }
 }
 
@@ -307,33 +282,5 @@ async fn run_detached(
             tracing::info!(%error, "error while running an async query");
             return;
         }
-    }
-}
-
-/// The response stream after its first chunk. It fails if the query ends without a last chunk.
-struct ChunkStream {
-    receiver: flume::r#async::RecvStream<'static, ResponseChunk>,
-    is_finished: bool,
-    /// Dropping this cancels the query.
-    _cancel_guard: flume::Sender<()>,
-}
-
-impl Stream for ChunkStream {
-    type Item = std::io::Result<Bytes>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_finished {
-            return Poll::Ready(None);
-        }
-        Poll::Ready(match ready!(Pin::new(&mut self.receiver).poll_next(cx)) {
-            Some(ResponseChunk::More(bytes)) => Some(Ok(bytes)),
-            Some(ResponseChunk::Last(bytes)) => {
-                self.is_finished = true;
-                (!bytes.is_empty()).then_some(Ok(bytes))
-            }
-            Some(ResponseChunk::Overloaded) | None => {
-                Some(Err(std::io::Error::other("the query ended before its response was complete")))
-            }
-        })
     }
 }
