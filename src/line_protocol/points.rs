@@ -310,19 +310,12 @@ impl Points {
         }
     }
 
-    /// Trims trailing backslashes and replaces newlines, so that a series key can hold the name.
+    /// Returns the [`stored_name`], and remembers the first name that loses a backslash.
     fn sanitize_name<'n>(&mut self, name: &'n [u8]) -> Cow<'n, [u8]> {
-        let mut trimmed = name;
-        while let Some(rest) = trimmed.strip_suffix(b"\\") {
-            trimmed = rest;
-        }
-        if trimmed.len() < name.len() && self.trimmed_name.is_none() {
+        if name.ends_with(b"\\") && self.trimmed_name.is_none() {
             self.trimmed_name = Some(String::from_utf8_lossy(name).into_owned());
         }
-        if memchr::memchr(b'\n', trimmed).is_none() {
-            return Cow::Borrowed(trimmed);
-        }
-        Cow::Owned(trimmed.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
+        stored_name(name)
     }
 
     /// Passes up to `points_max` points to the sink, starting at index `at`. Stops early if the sink pauses.
@@ -366,6 +359,17 @@ fn escape_tag(name: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let mut escaped = Vec::with_capacity(name.len() + 4);
     series_key::escape_tag_into(&mut escaped, &name);
     Cow::Owned(escaped)
+}
+
+/// Trims trailing backslashes and replaces newlines, so that a series key can hold a name or a tag value.
+pub fn stored_name(mut name: &[u8]) -> Cow<'_, [u8]> {
+    while let Some(rest) = name.strip_suffix(b"\\") {
+        name = rest;
+    }
+    if memchr::memchr(b'\n', name).is_none() {
+        return Cow::Borrowed(name);
+    }
+    Cow::Owned(name.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
 }
 
 #[cfg(test)]

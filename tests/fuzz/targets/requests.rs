@@ -33,6 +33,7 @@ fn decode(decoder: u8, body: &[u8]) {
         b'l' => super::writer::write_lines(body, ALLOWANCE as u64),
         b'j' => check_held(|| fuzz::query("SELECT $a FROM m", &text, ALLOWANCE)),
         b'r' => check_held(|| fuzz::prometheus_read(&nested, ALLOWANCE)),
+        b'R' => check_held(|| fuzz::prometheus_read(body, ALLOWANCE)),
         // Sorting the labels of one series, and the spare capacity for the text of rejected points.
         b'w' => check_peak(3 << 20, || fuzz::prometheus_write(body)),
         b's' => check_peak(3 << 20, || fuzz::prometheus_write(&nested)),
@@ -122,6 +123,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"s7`\x0a\x0a\x0a\x05@\x12\x01b\x12\x00`",
         b"r9`\x1a\x00`",
         b"r6`\x1a\x06\x12\x01a\x1a\x01b`\x1a\x10\x08\x02\x12\x08__name__\x1a\x02a*",
+        b"R2`\x0a\x00`\x12\x02\x01\x00",
+        b"R5`\x0a\x12\x1a\x10\x12\x05@\x1a\x07\n@\\`\x10\x01",
+        b"R3`\x0a\x12\x1a\x10\x08\x02\x12\x05_name\x1a\x05a|b|c`",
         b"d5{\"start\":\"\",\"stop\":\"\",\"predicate\":\"`a=b and `c=d\"}",
         b"t8\xff\xff\x01`\x00\x00\x01`",
         b"i7`a.`b;t=1 1 1",

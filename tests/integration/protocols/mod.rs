@@ -11,6 +11,7 @@ mod late_requests;
 mod malformed;
 mod newer_apis;
 mod prometheus;
+mod prometheus_read;
 mod refused;
 mod rejects;
 mod request_memory;

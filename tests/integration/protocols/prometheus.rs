@@ -185,14 +185,14 @@ fn remote_read_returns_written_samples_by_matcher() {
     let name = (EQUAL, "__name__", "up");
     assert_eq!(read(&client, 0, 1500, &[name]), [up("a:1", &[(1000, 1.0)]), up("b:1", &[(1000, 1.0)])]);
     assert_eq!(
-        read(&client, 0, 9000, &[name, (NOT_EQUAL, "instance", "b:1")]),
+        read(&client, 0, 2999, &[name, (NOT_EQUAL, "instance", "b:1")]),
         [up("a:1", &[(1000, 1.0), (2000, 0.0)])]
     );
     // Regular expressions are fully anchored.
     assert_eq!(read(&client, 0, 9000, &[name, (MATCHES, "instance", "a|b")]), []);
     assert_eq!(
         read(&client, 0, 9000, &[name, (NOT_MATCHES, "instance", "a:.*")]),
-        [up("b:1", &[(1000, 1.0)])]
+        [up("b:1", &[(1000, 1.0), (2500, f64::INFINITY)])]
     );
     assert_eq!(
         read(&client, 0, 9000, &[(MATCHES, "__name__", "up|load"), (EQUAL, "instance", "a:1")]).len(),
@@ -277,9 +277,9 @@ fn invalid_requests_are_rejected() {
     let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("failed to compress");
     assert!(bomb.len() < 100_000);
     assert_eq!(write("/api/v1/prom/write?db=prom", &bomb).status, 413);
-    let two_queries = ReadRequest { queries: vec![Query::default(), Query::default()] };
-    let reply = client.request("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&two_queries));
-    let text = r#"{"error":"Prometheus read endpoint currently only supports one query at a time"}"#;
+    let too_many = ReadRequest { queries: vec![Query::default(); 1_001] };
+    let reply = client.request("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&too_many));
+    let text = r#"{"error":"a remote read may have 1000 queries at most"}"#;
     assert_eq!((reply.status, reply.body.trim_end()), (400, text));
 }
 

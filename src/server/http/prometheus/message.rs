@@ -31,6 +31,7 @@ pub(super) fn take_field<'a>(
     Ok(Some((number, message.split_off(..length).ok_or_else(|| malformed("buffer underflow"))?)))
 }
 
+#[cfg(test)]
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct Label {
     #[prost(string, tag = "1")]

@@ -14,8 +14,8 @@ use tidemark_model::TimeRange;
 use tidemark_query::StatementContext;
 use tidemark_query::context::QueryContext;
 use tidemark_query::error::{QueryError, Result};
-use tidemark_query::into::KeptWindows;
 use tidemark_query::result::ResultSink;
+use tidemark_query::samples::read_samples;
 use tidemark_runtime::PlainError;
 
 use super::Executor;
@@ -124,6 +124,7 @@ impl Executor {
         // A draining node may have been removed already, and nobody waits for the lease of such a node.
         let lacks_lease = reads_cluster_state(statement)
             && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
+        job.lacks_lease.set(lacks_lease);
         let members: Option<Vec<_>> = waits_for_leases(statement)
             .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
         let result = self.run_with_meta_retry(job, context, &mut source, sink).await;
@@ -223,7 +224,7 @@ impl Executor {
         privilege::reauthorize(statement, job.request.user(), &source.names()).map_err(|it| job.deny(&it))?;
         job.reach(Stage::Started);
         match statement.statement() {
-            Statement::Select(select) => self.select(select, job.kept, context, source, sink).await,
+            Statement::Select(select) => self.select(select, job, context, source, sink).await,
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &source.names())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
@@ -252,18 +253,22 @@ impl Executor {
     async fn select(
         &self,
         select: &SelectStatement,
-        kept: Option<&KeptWindows>,
+        job: &Job<'_>,
         context: &StatementContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let inner = &*self.0;
         normalize::check(select, &source.names())?;
+        if let Some(selector) = &job.request.remote_read {
+            let warning = || staleness_warning(source.stale_range(), job.lacks_lease.get());
+            return Box::pin(read_samples(source, select, selector, &context.query, &warning, sink)).await;
+        }
         if select.target.is_none() {
             return tidemark_query::select(source, select, context, sink).await;
         }
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
-        tidemark_query::into::select_into(source, select, context, kept, &mut writer, sink).await
+        tidemark_query::into::select_into(source, select, context, job.kept, &mut writer, sink).await
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) struct Job<'a> {
     pub request: &'a RequestContext,
     /// The windows in which `SELECT … INTO` replaces no results.
     pub kept: Option<&'a KeptWindows>,
+    /// Whether the current attempt runs without the metadata lease.
+    pub lacks_lease: Cell<bool>,
     stage: Cell<Stage>,
 }
 
@@ -37,7 +39,7 @@ impl<'a> Job<'a> {
         request: &'a RequestContext,
         kept: Option<&'a KeptWindows>,
     ) -> Self {
-        Self { resolved, request, kept, stage: Cell::new(Stage::Waiting) }
+        Self { resolved, request, kept, lacks_lease: Cell::new(false), stage: Cell::new(Stage::Waiting) }
     }
 
     pub(super) fn reach(&self, stage: Stage) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
 use tidemark_meta::UserInfo;
+use tidemark_query::samples::Selector;
 
 use crate::auth::caller::{Caller, Client};
 
@@ -33,6 +34,8 @@ pub struct RequestContext {
     /// The size of a statement's compiled regexes. The request holds one copy, and the statement is charged
     /// for those of the other cores.
     pub regex_bytes: u64,
+    /// Set for a Prometheus remote read, whose SELECT then only names the policy and describes the read.
+    pub remote_read: Option<Arc<Selector>>,
 }
 
 impl RequestContext {

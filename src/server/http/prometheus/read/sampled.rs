@@ -3,25 +3,28 @@
 
 use bytes::Bytes;
 use prost::encoding::{encode_varint, message};
+use tidemark_engine::scan::label_set::Labels;
 use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::error::{QueryError, Result};
-use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
-use super::{NameMatcher, labels};
-use crate::http::prometheus::message::{Label, Sample};
+use super::sink::{Encoder, Failure, field_header, put_labels};
 
 /// Snappy compresses blocks of this size independently, so they can be concatenated.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// The field numbers of `prometheus.TimeSeries`.
-const LABELS: u32 = 1;
+/// The field number of the samples in `prometheus.TimeSeries`.
 const SAMPLES: u32 = 2;
 
-/// Returns the header of field 1, which holds both the results of a response and the series of a result.
-fn field_header(length: usize) -> Vec<u8> {
-    let mut header = vec![0x0a];
-    encode_varint(length as u64, &mut header);
-    header
+/// A query may wait for memory and start over while the results of earlier ones are at most this large.
+const WAITING_BYTES_MAX: u64 = 256 << 10;
+
+/// A `prometheus.Sample`. As a `double`, negative zero would be omitted, and read as zero.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Sample {
+    #[prost(fixed64, tag = "1")]
+    bits: u64,
+    #[prost(int64, tag = "2")]
+    time_ms: i64,
 }
 
 /// A part of the message: compressed blocks, then bytes that do not fill a block yet.
@@ -36,6 +39,10 @@ struct Blocks {
 impl Blocks {
     fn len(&self) -> usize {
         self.consumed + self.tail.len()
+    }
+
+    fn bytes(&self) -> u64 {
+        (self.compressed.len() + self.tail.capacity()) as u64
     }
 
     /// Compresses the tail if it has at least `bytes_min`.
@@ -63,79 +70,73 @@ impl Blocks {
 }
 
 #[derive(Default)]
-pub(super) struct ResponseSink {
-    name_matchers: Vec<NameMatcher>,
+pub(super) struct SampledResponse {
     charge: Reservation<QueryAccount>,
+    /// Covers `results` until `charge` does.
+    earlier_charge: Option<Reservation<QueryAccount>>,
+    /// Those of the finished queries, and their memory.
+    results: Vec<Blocks>,
+    result_bytes: u64,
+    /// The finished series of the current query.
     finished: Blocks,
-    /// The series that may get more samples.
+    /// The series that may get more samples, and its labels.
     current: Blocks,
-    current_labels: Vec<Label>,
-    /// The warning that `/query` would return.
-    pub warning: Option<String>,
+    labels: Labels,
 }
 
-impl ResponseSink {
-    pub(super) fn new(name_matchers: Vec<NameMatcher>) -> Self {
-        Self { name_matchers, ..Self::default() }
-    }
-
+impl SampledResponse {
     fn end_series(&mut self) -> Result<()> {
+        self.labels.clear();
         let series = std::mem::take(&mut self.current);
         if series.len() == 0 { Ok(()) } else { self.finished.append_field(series) }
     }
 
-    fn add(&mut self, chunk: &Series) -> Result<()> {
-        let [times, values] = chunk.values.as_slice() else { return Ok(()) };
-        if !self.name_matchers.iter().all(|matcher| matcher.matches(&chunk.name)) {
-            return Ok(());
-        }
-        let labels = labels(chunk);
-        if labels != self.current_labels {
-            self.end_series()?;
-            message::encode_repeated(LABELS, &labels, &mut self.current.tail);
-            self.current_labels = labels;
-        }
-        for row in 0..times.len() {
-            if let (Cell::Time(time), Cell::Float(value)) = (times.get(row), values.get(row)) {
-                let sample = Sample { value, timestamp: time.div_euclid(1_000_000) };
-                message::encode(SAMPLES, &sample, &mut self.current.tail);
-            }
-        }
-        self.current.compress(BLOCK_BYTES)?;
-        let bytes = |blocks: &Blocks| (blocks.compressed.len() + blocks.tail.capacity()) as u64;
-        Ok(self.charge.cover(bytes(&self.finished) + bytes(&self.current))?)
-    }
-
-    pub(super) fn into_body(mut self) -> Result<Bytes> {
-        self.end_series()?;
+    pub(super) fn into_body(self) -> Result<Bytes> {
+        let length: usize = self.results.iter().map(|it| field_header(it.len()).len() + it.len()).sum();
         let mut response = Blocks::default();
-        let length = field_header(self.finished.len()).len() + self.finished.len();
         encode_varint(length as u64, &mut response.compressed);
-        self.finished.compress(1)?;
-        response.append_field(self.finished)?;
+        self.results.into_iter().try_for_each(|result| response.append_field(result))?;
         response.compress(1)?;
-        Ok(Bytes::from_owner(ReservedBytes(response.compressed, self.charge)))
+        Ok(Bytes::from_owner(ReservedBytes(response.compressed, self.earlier_charge.unwrap_or(self.charge))))
     }
 }
 
-impl ResultSink for ResponseSink {
+impl Encoder for SampledResponse {
     fn attach(&mut self, charge: Reservation<QueryAccount>) {
-        self.charge = charge;
+        let earlier = std::mem::replace(&mut self.charge, charge);
+        self.earlier_charge.get_or_insert(earlier);
     }
 
     fn rewind(&mut self) -> bool {
-        *self = Self::new(std::mem::take(&mut self.name_matchers));
-        true
+        (self.finished, self.current, self.labels) = Default::default();
+        self.result_bytes <= WAITING_BYTES_MAX && self.charge.cover(0).is_ok()
     }
 
-    fn series(&mut self, chunk: Series) -> Sending<'_> {
-        Box::pin(async move { self.add(&chunk) })
-    }
+    /// The client sorts the series.
+    fn set_ordered(&mut self, _: bool) {}
 
-    fn message<'a>(&'a mut self, level: &'a str, text: &'a str) -> Sending<'a> {
-        if level == "warning" {
-            self.warning = Some(text.to_owned());
+    async fn add(&mut self, labels: Labels, times: &[i64], values: &[f64]) -> Result<(), Failure> {
+        if labels != self.labels {
+            self.end_series()?;
+            put_labels(&labels, &mut self.current.tail);
+            self.labels = labels;
         }
-        Box::pin(async move { Ok(()) })
+        for (&time_ms, value) in times.iter().zip(values) {
+            message::encode(SAMPLES, &Sample { bits: value.to_bits(), time_ms }, &mut self.current.tail);
+        }
+        self.current.compress(BLOCK_BYTES)?;
+        self.earlier_charge = None;
+        let bytes = self.result_bytes + self.finished.bytes() + self.current.bytes();
+        Ok(self.charge.cover(bytes).map_err(QueryError::from)?)
+    }
+
+    async fn end_query(&mut self) -> Result<(), Failure> {
+        self.end_series()?;
+        let mut result = std::mem::take(&mut self.finished);
+        result.compress(1)?;
+        result.tail = Vec::new();
+        self.result_bytes += result.bytes();
+        self.results.push(result);
+        Ok(())
     }
 }

@@ -1,0 +1,362 @@
+//! Prometheus remote read in both forms. The decoder of frames and XOR chunks follows Prometheus's reader,
+//! and shares no code with the server.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use prost::Message;
+use prost::encoding::decode_varint;
+
+use crate::support::{Client, Node, WAIT_TIMEOUT, wait_until};
+
+const SAMPLES: i32 = 0;
+const CHUNKS: i32 = 1;
+
+const EQUAL: i32 = 0;
+const NOT_EQUAL: i32 = 1;
+const MATCHES: i32 = 2;
+
+const STALE_MARKER: u64 = 0x7ff0_0000_0000_0002;
+
+/// A query may use less than 9 MiB.
+const LOW_MEMORY: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
+
+#[derive(Clone, PartialEq, Message)]
+struct Label {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    value: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Sample {
+    #[prost(fixed64, tag = "1")]
+    bits: u64,
+    #[prost(int64, tag = "2")]
+    time_ms: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Series {
+    #[prost(message, repeated, tag = "1")]
+    labels: Vec<Label>,
+    #[prost(message, repeated, tag = "2")]
+    samples: Vec<Sample>,
+}
+
+/// A write request, or the result of a query.
+#[derive(Clone, PartialEq, Message)]
+struct SeriesList {
+    #[prost(message, repeated, tag = "1")]
+    series: Vec<Series>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Matcher {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "3")]
+    value: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Query {
+    #[prost(int64, tag = "1")]
+    start_ms: i64,
+    #[prost(int64, tag = "2")]
+    end_ms: i64,
+    #[prost(message, repeated, tag = "3")]
+    matchers: Vec<Matcher>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ReadRequest {
+    #[prost(message, repeated, tag = "1")]
+    queries: Vec<Query>,
+    #[prost(int32, repeated, tag = "2")]
+    accepted: Vec<i32>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ReadResponse {
+    #[prost(message, repeated, tag = "1")]
+    results: Vec<SeriesList>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Chunk {
+    #[prost(int64, tag = "1")]
+    min_ms: i64,
+    #[prost(int64, tag = "2")]
+    max_ms: i64,
+    #[prost(int32, tag = "3")]
+    encoding: i32,
+    #[prost(bytes = "vec", tag = "4")]
+    data: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ChunkedSeries {
+    #[prost(message, repeated, tag = "1")]
+    labels: Vec<Label>,
+    #[prost(message, repeated, tag = "2")]
+    chunks: Vec<Chunk>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Frame {
+    #[prost(message, repeated, tag = "1")]
+    series: Vec<ChunkedSeries>,
+    #[prost(int64, tag = "2")]
+    query_index: i64,
+}
+
+/// Bytes, and the number of bits that have been read.
+struct Bits<'a>(&'a [u8], usize);
+
+impl Bits<'_> {
+    fn take(&mut self, count: u64) -> u64 {
+        let range = self.1..self.1 + count as usize;
+        self.1 = range.end;
+        range.fold(0, |bits, at| bits << 1 | u64::from(self.0[at / 8] >> (7 - at % 8) & 1))
+    }
+
+    fn varint(&mut self) -> u64 {
+        let byte = self.take(8);
+        if byte < 0x80 { byte } else { byte & 0x7f | self.varint() << 7 }
+    }
+}
+
+fn decode_chunk(chunk: &Chunk) -> Vec<Sample> {
+    let mut input = Bits(&chunk.data, 0);
+    let (count, zigzag) = (input.take(16), input.varint());
+    let mut sample = Sample { time_ms: (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64), bits: input.take(64) };
+    let (mut samples, mut step, mut leading, mut length) = (vec![sample.clone()], 0, 0, 0);
+    for at in 1..count {
+        step += if at == 1 {
+            input.varint() as i64
+        } else {
+            let width = [0, 14, 17, 20, 64][(0..4).take_while(|_| input.take(1) == 1).count()];
+            let change = input.take(width) as i64;
+            if (1..64).contains(&width) && change > 1 << (width - 1) { change - (1 << width) } else { change }
+        };
+        sample.time_ms += step;
+        if input.take(1) == 1 {
+            if input.take(1) == 1 {
+                (leading, length) = (input.take(5), (input.take(6) + 63) % 64 + 1);
+            }
+            sample.bits ^= input.take(length) << (64 - leading - length);
+        }
+        samples.push(sample.clone());
+    }
+    assert_eq!((chunk.encoding, chunk.min_ms, chunk.max_ms), (1, samples[0].time_ms, sample.time_ms));
+    assert!(count <= 120 && input.1.div_ceil(8) == chunk.data.len());
+    samples
+}
+
+/// Returns the series of each query, or `None` if the stream ends inside a message.
+fn decode_frames(mut bytes: &[u8], queries: usize) -> Option<Vec<Vec<Series>>> {
+    let mut results = vec![Vec::new(); queries];
+    while !bytes.is_empty() {
+        let length = decode_varint(&mut bytes).expect("the stream ends in a length") as usize;
+        let checksum = bytes.split_off(..4).expect("the stream ends in a checksum");
+        assert!(!bytes.is_empty(), "Prometheus takes an end after the checksum for success");
+        let message = bytes.split_off(..length)?;
+        assert_eq!(crc32c::crc32c(message).to_be_bytes(), checksum);
+        let frame = Frame::decode(message).expect("failed to decode a frame");
+        let [ChunkedSeries { labels, chunks }] = &frame.series[..] else { panic!("expected one series") };
+        let samples = chunks.iter().flat_map(decode_chunk).collect();
+        results[frame.query_index as usize].push(Series { labels: labels.clone(), samples });
+    }
+    Some(results)
+}
+
+fn series(labels: &[(&str, &str)], samples: impl IntoIterator<Item = (i64, f64)>) -> Series {
+    let labels = labels.iter().map(|&(name, value)| Label { name: name.into(), value: value.into() });
+    let samples = samples.into_iter().map(|(time_ms, value)| Sample { bits: value.to_bits(), time_ms });
+    Series { labels: labels.collect(), samples: samples.collect() }
+}
+
+fn query(matchers: &[(i32, &str, &str)]) -> Query {
+    let matchers =
+        matchers.iter().map(|&(kind, name, value)| Matcher { kind, name: name.into(), value: value.into() });
+    Query { start_ms: i64::MIN, end_ms: i64::MAX, matchers: matchers.collect() }
+}
+
+fn compressed(message: &impl Message) -> Vec<u8> {
+    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).expect("failed to compress")
+}
+
+fn start(configuration: &str, all: &[Series]) -> (Node, Client) {
+    let node = Node::start(configuration);
+    let client = node.client();
+    client.query("", "CREATE DATABASE prom");
+    for part in all.chunks(4) {
+        let body = compressed(&SeriesList { series: part.to_vec() });
+        wait_until("the server has memory for the write", || {
+            let reply = client.request("POST", "/api/v1/prom/write?db=prom", &[], &body);
+            assert!(matches!(reply.status, 204 | 503), "{}", reply.body);
+            reply.status == 204
+        });
+    }
+    (node, client)
+}
+
+/// Checks that both forms return `expected`, which has the series of each query.
+#[track_caller]
+fn check(client: &Client, queries: &[Query], expected: &[&[Series]]) {
+    for accepted in [vec![CHUNKS, SAMPLES], vec![CHUNKS], vec![SAMPLES, CHUNKS], vec![]] {
+        let request = ReadRequest { queries: queries.to_vec(), accepted };
+        let (reply, body) =
+            client.request_bytes("POST", "/api/v1/prom/read?db=prom", &[], &compressed(&request));
+        assert_eq!(reply.status, 200, "{}", reply.body);
+        let results = if request.accepted.first() == Some(&CHUNKS) {
+            let content_type = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
+            assert_eq!(reply.header("content-type"), Some(content_type));
+            decode_frames(&body, queries.len()).expect("the stream is incomplete")
+        } else {
+            let message = snap::raw::Decoder::new().decompress_vec(&body).expect("failed to decompress");
+            let response = ReadResponse::decode(&message[..]).expect("failed to decode the response");
+            response.results.into_iter().map(|result| result.series).collect()
+        };
+        assert!(results == expected, "accepting {:?}: {:.2000}", request.accepted, format!("{results:?}"));
+    }
+}
+
+/// Starts to read all series, and returns once the response has begun. With HTTP/1.0, only the frames can
+/// show whether it is complete.
+fn begin_read(client: &Client) -> TcpStream {
+    let body = compressed(&ReadRequest { queries: vec![query(&[])], accepted: vec![CHUNKS, SAMPLES] });
+    let head = format!("POST /api/v1/prom/read?db=prom HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len());
+    let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("failed to set the timeout");
+    stream.write_all(&[head.as_bytes(), &body].concat()).expect("failed to send the request");
+    let (mut head, mut byte) = (String::new(), [0]);
+    while !head.ends_with("\r\n\r\n") {
+        stream.read_exact(&mut byte).expect("failed to read the head");
+        head.push(byte[0].into());
+    }
+    assert!(head.contains(" 200 "), "{head}");
+    stream
+}
+
+fn finish_read(mut stream: TcpStream) -> Option<Vec<Series>> {
+    let mut body = Vec::new();
+    // The server may reset the connection of a failed read.
+    let _ = stream.read_to_end(&mut body);
+    decode_frames(&body, 1)?.pop()
+}
+
+/// Returns series whose samples take about seven bytes each.
+fn noisy_series(count: u64, samples: u64) -> Vec<Series> {
+    let value =
+        |seed: u64| f64::from_bits(1f64.to_bits() | seed.pow(2).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 12);
+    let one = |id: u64| {
+        let samples = (0..samples).map(|at| (1_000 * at as i64, value(id * samples + at)));
+        series(&[("__name__", "noise"), ("id", &format!("{id:04}"))], samples)
+    };
+    (0..count).map(one).collect()
+}
+
+#[test]
+fn every_float_and_interval_comes_back() {
+    let special =
+        [0.0, -0.0, f64::NAN, f64::from_bits(STALE_MARKER), f64::from_bits(u64::MAX), f64::INFINITY];
+    let values = special.into_iter().chain([f64::NEG_INFINITY, f64::MAX, f64::from_bits(1), 1.5, 1.5]);
+    let changes = [13, 16, 19].into_iter().flat_map(|bits| [-1, 0, 1].map(|offset| (1 << bits) + offset));
+    let times = changes.flat_map(|change| [10, 10, 10 + change]).cycle().scan(-5_000, |time, step| {
+        *time += step;
+        Some(*time)
+    });
+    let samples = times.zip(values.cycle());
+    let mut all = Vec::from_iter([1, 2, 120, 121, 3_000].map(|count| {
+        series(&[("__name__", "m"), ("count", &format!("{count:04}"))], samples.clone().take(count))
+    }));
+    all.push(series(&[("__name__", "never_finite")], [(1, f64::NAN)]));
+    let (_node, client) = start("", &all);
+    check(&client, &[query(&[])], &[&all]);
+}
+
+#[test]
+fn series_come_in_label_order() {
+    let labels: [&[_]; 8] = [
+        &[("Host", "a"), ("__name__", "b")],
+        &[("Host", "b"), ("__name__", "a")],
+        &[("UUID", "1"), ("__name__", "a"), ("job", "x")],
+        &[("__name__", "a")],
+        &[("__name__", "a"), ("id", "2")],
+        &[("__name__", "a"), ("id", "2"), ("job", "x")],
+        &[("__name__", "a"), ("job", "a")],
+        &[("__name__", "c"), ("id", "1")],
+    ];
+    let all = labels.map(|labels| series(labels, [(1, 1.0)]));
+    let (_node, client) = start("", &all);
+    check(&client, &[query(&[(EQUAL, "__name__", "a")])], &[&all[1..7]]);
+    check(&client, &[query(&[(MATCHES, "__name__", "a|c")])], &[&all[1..]]);
+    // The sampled form leaves it to the client to sort across metrics.
+    assert_eq!(finish_read(begin_read(&client)), Some(all.to_vec()));
+}
+
+#[test]
+fn label_set_is_one_series_with_one_sample_per_millisecond() {
+    let load = |host, samples: &[_]| series(&[("__name__", "load"), ("host", host)], samples.to_vec());
+    let (_node, client) = start("", &[load("a", &[(9_000, 2.0)]), load("b", &[(9_000, 2.0)])]);
+    // Three points per millisecond, so that some milliseconds span two chunks of the scan.
+    let lines = (0..6_000i64).map(|at| format!("load,host=a value={at} {}\n", at / 3 * 1_000_000 + at % 3));
+    assert_eq!(client.write("db=prom", &String::from_iter(lines)).status, 204);
+    let last_of_each = Vec::from_iter((0..2_000).map(|ms| (ms, (3 * ms + 2) as f64)).chain([(9_000, 2.0)]));
+    check(&client, &[query(&[])], &[&[load("a", &last_of_each), load("b", &[(9_000, 2.0)])]]);
+    check(&client, &[Query { start_ms: 1, end_ms: 1, ..query(&[]) }], &[&[load("a", &[(1, 5.0)])]]);
+}
+
+#[test]
+fn series_is_found_by_its_own_labels() {
+    let labels = [("path", "C:\\"), ("text", "a\nb"), ("_name", "x")];
+    let all = labels.map(|label| series(&[("__name__", "m"), label], [(1, 1.0)]));
+    let (_node, client) = start("", &all);
+    for (at, (name, value)) in labels.into_iter().enumerate() {
+        check(&client, &[query(&[(EQUAL, "__name__", "m"), (EQUAL, name, value)])], &[&all[at..=at]]);
+    }
+    let stored = [series(&[("__name__", "m"), ("path", "C:")], [(1, 1.0)])];
+    check(&client, &[query(&[(MATCHES, "path", r"C:\\|D:\\")])], &[&stored]);
+    check(&client, &[query(&[(NOT_EQUAL, "_name", "x"), (NOT_EQUAL, "text", "a\nb")])], &[&stored]);
+    check(&client, &[query(&[(MATCHES, "_name", "m.*")])], &[&[]]);
+}
+
+#[test]
+fn each_query_of_a_request_has_its_result() {
+    let all = noisy_series(3, 12_000);
+    let (_node, client) = start("", &all);
+    let [first, none] = ["0000", "none"].map(|id| query(&[(EQUAL, "id", id)]));
+    check(&client, &[none.clone(), query(&[]), first, none], &[&[], &all, &all[..1], &[]]);
+}
+
+#[test]
+fn failure_after_the_first_frames_ends_inside_a_message() {
+    let configuration = format!("[coordinator]\nmax-select-point = 250000\n{LOW_MEMORY}");
+    let (node, client) = start(&configuration, &noisy_series(60, 5_000));
+    assert!(finish_read(begin_read(&client)).is_none());
+    wait_until("the cause is logged", || node.log().contains("max-select-point"));
+}
+
+#[test]
+fn failure_before_the_first_frames_has_a_status() {
+    let (_node, client) = start("[coordinator]\nmax-select-series = 2\n", &noisy_series(3, 1));
+    let body = compressed(&ReadRequest { queries: vec![query(&[])], accepted: vec![CHUNKS] });
+    for (database, error) in [("prom", "max-select-series"), ("none", "database not found")] {
+        let reply = client.request("POST", &format!("/api/v1/prom/read?db={database}"), &[], &body);
+        assert!(reply.status == 400 && reply.body.contains(error), "{reply:?}");
+    }
+}
+
+#[test]
+fn selectors_that_exceed_the_memory_can_be_open_together() {
+    let all = noisy_series(300, 5_000);
+    let (_node, client) = start(LOW_MEMORY, &all);
+    for stream in [(); 5].map(|()| begin_read(&client)) {
+        assert!(finish_read(stream).as_ref() == Some(&all));
+    }
+}
