@@ -46,6 +46,7 @@ fn take_any_field<'a>(message: &mut &'a [u8], wanted: &[u32]) -> Result<Option<(
     Ok(Some((number, message.split_off(..length).ok_or_else(|| malformed("buffer underflow"))?)))
 }
 
+#[cfg(test)]
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct Label {
     #[prost(string, tag = "1")]
