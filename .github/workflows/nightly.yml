@@ -21,8 +21,9 @@ jobs:
       matrix:
         part: [
           applications, arm64, backup, container, deny, edge, epoll, faults, full, fuzz, kill, large, laws,
-          lifecycle, migration, miri, model, moves, overload, ownership, partitions, power, properties, raft,
-          released, restarts, restores, s3, sequences, sim, soak, sql, starts, sysfs, unstable, upgrade, year,
+          lifecycle, migration, miri, model, moves, overload, ownership, partitions, power, prometheus,
+          properties, raft, released, restarts, restores, s3, sequences, sim, soak, sql, starts, sysfs,
+          unstable, upgrade, year,
         ]
     runs-on: ubuntu-24.04
     # The scripts install Debian packages. The tests need io_uring, mounts and namespaces.

@@ -65,6 +65,7 @@ PARTS = [
     long("upgrade", Lane.TIMED),
     long("overload", Lane.TIMED),
     long("applications", Lane.TIMED),
+    long("prometheus", Lane.TIMED),
     long("migration", Lane.TIMED, "2"),
     long("edge", Lane.TIMED),
     long("starts", Lane.TIMED),
