@@ -79,7 +79,7 @@ impl EncodeSink {
             encoder: Encoder::new(options),
             cores,
             options,
-            chunks: chunks,
+            chunks,
             charge: Reservation::default(),
             earlier: None,
             has_sent: false,

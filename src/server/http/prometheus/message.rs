@@ -46,15 +46,6 @@ fn take_any_field<'a>(message: &mut &'a [u8], wanted: &[u32]) -> Result<Option<(
     Ok(Some((number, message.split_off(..length).ok_or_else(|| malformed("buffer underflow"))?)))
 }
 
-#[cfg(test)]
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
-pub(crate) struct Label {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub value: String,
-}
-
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Sample {
     #[prost(double, tag = "1")]

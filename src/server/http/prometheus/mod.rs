@@ -50,6 +50,3 @@ impl Http {
         Ok((snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?, memory))
     }
 }
-
-}
-
