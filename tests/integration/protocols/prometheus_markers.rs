@@ -269,7 +269,7 @@ fn subscriptions_leave_markers_out() {
             Vec::from_iter(text.lines().filter(|line| !line.starts_with("typed")).map(str::to_owned))
         };
         wait_until("the last sample has arrived", || lines().len() >= 2);
-        assert_eq!(lines(), ["up value=1 2000000", "up value=0.5 4000000"]);
+        assert_eq!(lines(), ["up,__name__=up value=1 2000000", "up,__name__=up value=0.5 4000000"]);
     }
 }
 
