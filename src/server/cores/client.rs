@@ -348,10 +348,13 @@ impl Cores {
     /// Waits up to one second for this node's metadata to catch up with the leader's. Call this before
     /// reporting that an object does not exist. Returns immediately in a single-node cluster.
     pub async fn catch_up(&self) {
-        if self.view().current().nodes.len() > 1 {
-            // If the leader does not respond, fall back to the local metadata.
-            let _ = self.execute(0, CoreRequest::CatchUp).await;
-        }
+        // If the leader does not respond, fall back to the local metadata.
+        self.try_catch_up().await;
+    }
+
+    /// Like [`catch_up`](Self::catch_up), and returns whether it has succeeded.
+    pub(crate) async fn try_catch_up(&self) -> bool {
+        self.view().current().nodes.len() <= 1 || self.execute(0, CoreRequest::CatchUp).await.is_ok()
     }
 }
 

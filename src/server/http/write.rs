@@ -228,10 +228,10 @@ impl Http {
         // This comes before the lookups, because clients discard a batch whose database is not found.
         let consistency = Consistency::from_token(head.parameters.get("consistency"));
         self.writer.admit(consistency.unwrap_or_default()).await?;
-        let mut found = target.find_exact(view);
+        let (mut found, mut is_current) = (target.find_exact(view), true);
         if found.is_none() {
             // Another node may have just created the database or policy, so wait for the latest metadata.
-            self.cores.catch_up().await;
+            is_current = self.cores.try_catch_up().await;
             found = target.find(view);
         }
         let (meta, database) = (view.current(), &*target.database);
@@ -255,7 +255,13 @@ impl Http {
                         (name, _) => name,
                     };
                     let error = WriteError::RetentionPolicyNotFound(name.to_owned());
-                    return Err(ApiError::not_found(error.to_string()));
+                    // Prometheus discards a batch that gets 404.
+                    return Err(match is_current {
+                        true => ApiError::not_found(error.to_string()),
+                        false => ApiError::overload(format!(
+                            "{error}, but this node cannot confirm that its cluster metadata is current"
+                        )),
+                    });
                 }
             }
         }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Node, encode};
+use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
+use crate::support::{Client, Node, encode, wait_until};
 use crate::tools::foreign_files::ONE_CORE;
 
 /// Sends a request such as `GET /path`, checks its status, and returns its JSON body, if any.
@@ -217,6 +218,27 @@ fn unknown_policy_gets_404_except_on_the_v1_route() {
         let response = send(&client, &format!("POST {path}"), body, status);
         assert_eq!(response["error"], "retention policy not found: typo", "{path}");
     }
+}
+
+#[test]
+fn unknown_policy_gets_503_while_the_metadata_may_be_outdated() {
+    let mut nodes = three_nodes();
+    wait_for_three_voters(&nodes);
+    let client = nodes[0].client();
+    client.query_until("", "CREATE DATABASE db", r#"{"statement_id":0}"#);
+    let wait_for = |status| {
+        for (path, body) in
+            [("/api/v3/write_lp?db=db/new", "m v=1"), ("/api/v1/prom/write?db=db&rp=new", "\0")]
+        {
+            wait_until(&format!("{path} gets {status}"), || {
+                let reply = client.request("POST", path, &[], body.as_bytes());
+                reply.status == status && reply.body.contains("retention policy not found: new")
+            });
+        }
+    };
+    wait_for(404);
+    nodes[1..].iter_mut().for_each(Node::kill);
+    wait_for(503);
 }
 
 #[test]
