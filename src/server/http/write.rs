@@ -235,8 +235,17 @@ impl Http {
             found = target.find(view);
         }
         let (meta, database) = (view.current(), &*target.database);
+        // Prometheus discards a batch that gets 404.
+        let not_found = |error: WriteError| match is_current {
+            true => ApiError::not_found(error.to_string()),
+            false => ApiError::overload(format!(
+                "{error}, but this node cannot confirm that its cluster metadata is current"
+            )),
+        };
         let Some(destination_id) = found else {
-            return Err(WriteError::DatabaseNotFound(database.to_owned()).into());
+            let error = WriteError::DatabaseNotFound(database.to_owned());
+            let is_prometheus = head.parts.uri.path() == "/api/v1/prom/write";
+            return Err(if is_prometheus { not_found(error) } else { error.into() });
         };
         // Read the grants again, because a rename may have changed them since the user was authenticated.
         let user = caller.map(|caller| caller.current_user(&meta, self.cores.runtime().wall_ns()));
@@ -254,14 +263,7 @@ impl Http {
                         ("", Some(database)) => database.default_retention_policy.as_str(),
                         (name, _) => name,
                     };
-                    let error = WriteError::RetentionPolicyNotFound(name.to_owned());
-                    // Prometheus discards a batch that gets 404.
-                    return Err(match is_current {
-                        true => ApiError::not_found(error.to_string()),
-                        false => ApiError::overload(format!(
-                            "{error}, but this node cannot confirm that its cluster metadata is current"
-                        )),
-                    });
+                    return Err(not_found(WriteError::RetentionPolicyNotFound(name.to_owned())));
                 }
             }
         }

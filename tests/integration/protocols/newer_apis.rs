@@ -227,12 +227,14 @@ fn unknown_policy_gets_503_while_the_metadata_may_be_outdated() {
     let client = nodes[0].client();
     client.query_until("", "CREATE DATABASE db", r#"{"statement_id":0}"#);
     let wait_for = |status| {
-        for (path, body) in
-            [("/api/v3/write_lp?db=db/new", "m v=1"), ("/api/v1/prom/write?db=db&rp=new", "\0")]
-        {
+        for (path, body, error) in [
+            ("/api/v3/write_lp?db=db/new", "m v=1", "retention policy not found: new"),
+            ("/api/v1/prom/write?db=db&rp=new", "\0", "retention policy not found: new"),
+            ("/api/v1/prom/write?db=new", "\0", "database not found"),
+        ] {
             wait_until(&format!("{path} gets {status}"), || {
                 let reply = client.request("POST", path, &[], body.as_bytes());
-                reply.status == status && reply.body.contains("retention policy not found: new")
+                reply.status == status && reply.body.contains(error)
             });
         }
     };
