@@ -174,6 +174,13 @@ fn decode_frames(mut bytes: &[u8], queries: usize) -> Option<Vec<Vec<Series>>> {
     Some(results)
 }
 
+/// Returns the series of each query.
+fn decode_samples(bytes: &[u8]) -> Vec<Vec<Series>> {
+    let message = snap::raw::Decoder::new().decompress_vec(bytes).expect("failed to decompress");
+    let response = ReadResponse::decode(&message[..]).expect("failed to decode the response");
+    response.results.into_iter().map(|result| result.series).collect()
+}
+
 fn series(labels: &[(&str, &str)], samples: impl IntoIterator<Item = (i64, f64)>) -> Series {
     let labels = labels.iter().map(|&(name, value)| Label { name: name.into(), value: value.into() });
     let samples = samples.into_iter().map(|(time_ms, value)| Sample { bits: value.to_bits(), time_ms });
@@ -218,9 +225,7 @@ fn check(client: &Client, queries: &[Query], expected: &[&[Series]]) {
             assert_eq!(reply.header("content-type"), Some(content_type));
             decode_frames(&body, queries.len()).expect("the stream is incomplete")
         } else {
-            let message = snap::raw::Decoder::new().decompress_vec(&body).expect("failed to decompress");
-            let response = ReadResponse::decode(&message[..]).expect("failed to decode the response");
-            response.results.into_iter().map(|result| result.series).collect()
+            decode_samples(&body)
         };
         assert!(results == expected, "accepting {:?}: {:.2000}", request.accepted, format!("{results:?}"));
     }
@@ -298,6 +303,25 @@ fn series_come_in_label_order() {
     check(&client, &[query(&[(MATCHES, "__name__", "a|c")])], &[&all[1..]]);
     // The sampled form leaves it to the client to sort across metrics.
     assert_eq!(finish_read(begin_read(&client)), Some(all.to_vec()));
+}
+
+#[test]
+fn series_that_are_too_many_to_sort_come_as_samples() {
+    let (_node, client) = start(LOW_MEMORY, &[]);
+    let tags = String::from_iter((0..20).map(|at| format!(",tag{at:02}=x")));
+    for batch in 0..10 {
+        let lines = (0..500).map(|at| format!("m{batch},ID={at:04}{tags} value=1 0\n"));
+        let lines = String::from_iter(lines);
+        wait_until("the server has memory for the write", || client.write("db=prom", &lines).status == 204);
+    }
+    let read = |accepted| {
+        let body = compressed(&ReadRequest { queries: vec![query(&[])], accepted });
+        client.request_bytes("POST", "/api/v1/prom/read?db=prom", &[], &body)
+    };
+    assert_eq!(read(vec![CHUNKS]).0.status, 400);
+    let (reply, body) = read(vec![CHUNKS, SAMPLES]);
+    assert_eq!(reply.status, 200, "{}", reply.body);
+    assert_eq!(decode_samples(&body)[0].len(), 5_000);
 }
 
 #[test]

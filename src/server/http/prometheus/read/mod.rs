@@ -61,14 +61,16 @@ impl Http {
             return self.read_sampled(&read).await.map_err(ApiError::from);
         }
         let frame_bytes_max = if accepts_samples { CLIENT_FRAME_BYTES_MAX } else { usize::MAX };
-        let mut result = self.read_chunked(&read, frame_bytes_max).await;
-        if let Err(Failure::LargeFrame) = result {
-            result = self.read_sampled(&read).await;
-            // The client may have raised its limit.
-            if let Err(Failure::Query(QueryError::MemoryLimitExceeded { .. })) = result {
-                result = self.read_chunked(&read, usize::MAX).await;
-            }
-        }
+        let result = match self.read_chunked(&read, frame_bytes_max).await {
+            Err(Failure::LargeFrame) => match self.read_sampled(&read).await {
+                // The client may have raised its limit.
+                Err(failure) if failure.exceeds_memory() => self.read_chunked(&read, usize::MAX).await,
+                result => result,
+            },
+            // Samples need no sorting, and their labels are compressed, so many short series take far less.
+            Err(failure) if failure.exceeds_memory() && accepts_samples => self.read_sampled(&read).await,
+            result => result,
+        };
         result.map_err(ApiError::from)
     }
 

@@ -36,6 +36,12 @@ pub(super) enum Failure {
     LargeFrame,
 }
 
+impl Failure {
+    pub(super) fn exceeds_memory(&self) -> bool {
+        matches!(self, Self::Query(QueryError::MemoryLimitExceeded { .. }))
+    }
+}
+
 impl From<QueryError> for Failure {
     fn from(error: QueryError) -> Self {
         Self::Query(error)
