@@ -16,7 +16,7 @@ use super::reply::{self, HttpResult};
 use crate::error::ApiError;
 
 /// Maximum response chunks queued for the connection.
-const QUEUED_CHUNKS_MAX: usize = 2;
+pub(super) const QUEUED_CHUNKS_MAX: usize = 2;
 
 pub(super) enum ResponseChunk {
     More(Bytes),

@@ -380,7 +380,7 @@ fn failure_before_the_first_frames_has_a_status() {
 fn selectors_that_exceed_the_memory_can_be_open_together() {
     let all = noisy_series(300, 5_000);
     let (_node, client) = start(LOW_MEMORY, &all);
-    for stream in [(); 5].map(|()| begin_read(&client)) {
+    for stream in [(); 8].map(|()| begin_read(&client)) {
         assert!(finish_read(stream).as_ref() == Some(&all));
     }
 }

@@ -21,12 +21,13 @@ use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::error::Result;
 use tidemark_runtime::Runtime;
 
-use crate::http::chunks::{ChunkSender, ResponseChunk};
+use crate::http::chunks::{ChunkSender, QUEUED_CHUNKS_MAX, ResponseChunk};
 use crate::http::spill::{SpillDirectory, SpillFile};
 
 /// The usual size of the argument of [`Output::write`], and the least size of a piece.
 pub(super) const PART_BYTES: usize = 16 << 10;
 const PIECE_BYTES: usize = 64 << 10;
+const PIECE_CAPACITY: usize = PIECE_BYTES + 2 * PART_BYTES;
 
 /// A query holds back 1/N of its memory limit, up to `HELD_BYTES_MAX`.
 const HELD_DIVISOR: u64 = 16;
@@ -35,10 +36,13 @@ const HELD_BYTES_MAX: u64 = 4 << 20;
 /// A client has paused if it takes no piece for this long.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The queue of a paused client is moved to the file at this size.
+/// The queue of a paused client is moved to the file at this size, and when the query ends.
 const SPILL_BYTES: u64 = 512 << 10;
 
-/// The memory of the pieces on their way to the connection, and of the file's write buffer.
+/// The memory of the pieces on their way: those in the channel, and one at each of its ends.
+const SENDING_BYTES: u64 = ((QUEUED_CHUNKS_MAX + 2) * PIECE_CAPACITY) as u64;
+
+/// The memory of those pieces and of the file's write buffer.
 const STREAM_BYTES: u64 = 1 << 20;
 
 pub(super) struct Output {
@@ -100,14 +104,14 @@ impl Output {
         !self.is_committed
     }
 
-    fn bytes(&self) -> u64 {
-        let tails = (self.tail.capacity() + self.earlier_tail.capacity()) as u64;
-        tails + self.queue_bytes + if self.is_committed { STREAM_BYTES } else { 0 }
+    fn unsent_bytes(&self) -> u64 {
+        (self.tail.capacity() + self.earlier_tail.capacity()) as u64 + self.queue_bytes
     }
 
     /// Charges the query for the output, and for `other_bytes`.
     pub(super) fn cover(&mut self, other_bytes: usize) -> Result<()> {
-        Ok(self.charge.cover(self.bytes() + other_bytes as u64)?)
+        let buffer_bytes = if self.is_committed { STREAM_BYTES } else { 0 };
+        Ok(self.charge.cover(self.unsent_bytes() + buffer_bytes + other_bytes as u64)?)
     }
 
     pub(super) fn begin_frame(&mut self, header: &[u8]) {
@@ -120,7 +124,7 @@ impl Output {
         if self.tail.len() < PIECE_BYTES {
             return Ok(());
         }
-        let mut piece = std::mem::replace(&mut self.tail, Vec::with_capacity(PIECE_BYTES + 2 * PART_BYTES));
+        let mut piece = std::mem::replace(&mut self.tail, Vec::with_capacity(PIECE_CAPACITY));
         self.tail.extend(piece.pop());
         self.queue_bytes += piece.capacity() as u64;
         self.queue.push_back(piece);
@@ -137,29 +141,34 @@ impl Output {
 
     async fn send_or_spill(&mut self) -> Result<()> {
         while self.has_pieces() {
-            let ready = match (&self.spills, self.is_paused) {
-                (None, _) => Some(self.chunks.complete().await),
-                (Some(_), true) => poll_once(self.chunks.complete()).await,
-                (Some(_), false) => self.runtime.timeout(PAUSE, self.chunks.complete()).await,
-            };
-            match ready {
-                Some(ready) => ready?,
-                None => {
-                    self.is_paused = true;
-                    if self.queue_bytes < SPILL_BYTES {
-                        return Ok(());
-                    }
-                    if let Err(error) = self.spill().await {
-                        tracing::info!(%error, "failed to buffer a remote read on disk");
-                        self.spills = None;
-                    }
-                    continue;
-                }
+            if self.wait_unless_paused().await? {
+                self.send_piece().await?;
+            } else if self.queue_bytes < SPILL_BYTES {
+                return Ok(());
+            } else {
+                self.try_spill().await;
             }
-            self.send_piece().await?;
         }
         (self.is_paused, self.file) = (false, None);
         Ok(())
+    }
+
+    /// Waits until a piece can be sent. Returns false instead if the client has paused and there is a disk.
+    async fn wait_unless_paused(&mut self) -> Result<bool> {
+        let ready = match (&self.spills, self.is_paused) {
+            (None, _) => Some(self.chunks.complete().await),
+            (Some(_), true) => poll_once(self.chunks.complete()).await,
+            (Some(_), false) => self.runtime.timeout(PAUSE, self.chunks.complete()).await,
+        };
+        self.is_paused |= ready.is_none();
+        Ok(ready.transpose()?.is_some())
+    }
+
+    async fn try_spill(&mut self) {
+        if let Err(error) = self.spill().await {
+            tracing::info!(%error, "failed to buffer a remote read on disk");
+            self.spills = None;
+        }
     }
 
     fn has_pieces(&self) -> bool {
@@ -201,7 +210,12 @@ impl Output {
     pub(super) async fn end_query(&mut self) -> Result<()> {
         self.earlier_tail = Vec::new();
         loop {
-            self.charge.shrink(self.charge.bytes().saturating_sub(self.bytes()));
+            let buffer_bytes = if self.queue.is_empty() { SENDING_BYTES } else { STREAM_BYTES };
+            self.charge.shrink(self.charge.bytes().saturating_sub(self.unsent_bytes() + buffer_bytes));
+            if !self.queue.is_empty() && !self.wait_unless_paused().await? {
+                self.try_spill().await;
+                continue;
+            }
             self.chunks.complete().await?;
             if !self.has_pieces() {
                 break;
