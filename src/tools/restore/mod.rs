@@ -140,8 +140,8 @@ impl<'a> Restore<'a> {
             plan_points(&tasks, selected, if args.replace { Line::Replace } else { Line::Add }, plan);
         if let Some(client) = target.client() {
             TypeCheck { selected, temp_parent }.run(&mut tasks, client, &target.meta, plan)?;
-            let has_markers = |meta: &ClusterMeta| meta.supports(Feature::NonFiniteSamples);
-            if !has_markers(&target.meta) && selected.snapshots.iter().any(|it| has_markers(&it.meta)) {
+            // Only its files show whether a snapshot has any.
+            if !tasks.is_empty() && !target.meta.supports(Feature::NonFiniteSamples) {
                 plan.push(Line::Note, markers_left_out());
             }
         }
