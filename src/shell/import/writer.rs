@@ -459,7 +459,10 @@ impl<'a> Writer<'a> {
             log(&mut stdout, &format!("Processed {} commands", position.commands));
             log(&mut stdout, &format!("Processed {} inserts", position.inserted));
             log(&mut stdout, &format!("Failed {} inserts", position.failed));
-            position.times.iter().for_each(|span| log(&mut stdout, &span.to_string()));
+            // Scripts expect the summary of line protocol to have the three lines of `influx`.
+            if self.is_csv() || stdout.is_terminal() {
+                position.times.iter().for_each(|span| log(&mut stdout, &span.to_string()));
+            }
         }
         let can_resume = result.is_err() && has_begun && (position.offset > 0 || position.is_in_doubt());
         if let Some(path) = self.resume_path.as_ref().filter(|_| self.is_resumable && !can_resume) {

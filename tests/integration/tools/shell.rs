@@ -294,7 +294,7 @@ fn import_prints_a_summary() {
     let run = import(&node, &path, &[]);
     assert_eq!((run.err.as_str(), run.status), ("", 0));
     assert_eq!(
-        strip_timestamps(&run.out)[..3],
+        strip_timestamps(&run.out),
         ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]
     );
     let gzip = dir.path().join("export.gz");
@@ -306,7 +306,7 @@ fn import_prints_a_summary() {
     encoder.finish().expect("failed to write the file");
     let run = import(&node, &gzip, &["-compressed"]);
     assert_eq!(
-        strip_timestamps(&run.out)[..3],
+        strip_timestamps(&run.out),
         ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]
     );
     assert!(node.client().query("imp", "SELECT count(v), count(w) FROM m").contains("[0,3,3]"));
@@ -349,7 +349,7 @@ fn multiline_strings_are_imported_unchanged() {
     let text = (0..501).map(|at| format!("log s=\"{}\" {at}\n", "a line\n".repeat(12))).collect::<String>();
     let (run, _) = import_bytes(text.as_bytes(), &["-database", "imp"]);
     assert_eq!(
-        strip_timestamps(&run.out)[..3],
+        strip_timestamps(&run.out),
         ["Processed 0 commands", "Processed 501 inserts", "Failed 0 inserts"],
         "{}",
         run.err
@@ -436,7 +436,7 @@ fn rejected_lines_are_saved_and_the_rest_is_written() {
     let run = import(&node, &path, &["-rejects", rejects.to_str().expect("path is not UTF-8")]);
     assert_eq!((run.err.as_str(), run.status), ("ERROR: 3 points were not inserted\n", 1));
     assert_eq!(
-        strip_timestamps(&run.out)[..3],
+        strip_timestamps(&run.out),
         ["Processed 0 commands", "Processed 11997 inserts", "Failed 3 inserts"]
     );
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,11997]"));
