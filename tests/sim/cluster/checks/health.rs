@@ -92,11 +92,24 @@ fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[us
         })
 }
 
+/// Lets each node with a stalled disk check itself. A hung write is timed from the first check that sees it,
+/// and simulated nodes lack the periodic assessment that does this in a process.
+fn prompt_stalled_nodes(run: &Rc<Run>) {
+    let (timeline, now) = (run.timeline.borrow(), run.now_ns()..=run.now_ns());
+    let stalls = timeline.throughout(&now).filter(|episode| episode.fault == Fault::DiskStalls);
+    for running in stalls.filter_map(|episode| run.world.running(episode.nodes[0])) {
+        let (owner, commands) = (Rc::clone(run), running.node.cluster_commands(0));
+        let check = async move { commands.ready().await.map_err(|error| error.to_string()) };
+        drop(run.spawn(async move { owner.world.send_request(&running, check).await }));
+    }
+}
+
 /// Asks random nodes during lasting faults, until the workload ends.
 pub async fn watch(run: Rc<Run>, mut random: Random) {
     let mut refusing_since = BTreeMap::new();
     while run.has_workload.get() {
         let asked_ns = run.now_ns();
+        prompt_stalled_nodes(&run);
         for node in run.nodes() {
             match refuses_writes(&run, node) {
                 true => _ = refusing_since.entry(node).or_insert(asked_ns),
