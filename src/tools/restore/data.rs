@@ -309,7 +309,7 @@ fn print_repair(shard: &ShardInfo, owner: &str) {
 }
 
 pub(super) fn markers_left_out() -> String {
-    format!("Prometheus samples that are not finite are not restored: {}", MetaError::UpgradeIncomplete)
+    format!("any Prometheus samples that are not finite are not restored: {}", MetaError::UpgradeIncomplete)
 }
 
 /// Returns whether a file of the shard in `dir` lists the marker field.
