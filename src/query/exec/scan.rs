@@ -61,7 +61,7 @@ pub(crate) fn scan_request(
         derivations: Vec::new(),
         output,
         budget_bytes: context.limits().budget_bytes,
-        series_max: context.limits().series_max,
+        series_max: 0,
     }
 }
 

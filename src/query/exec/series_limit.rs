@@ -140,7 +140,7 @@ async fn query_series_keys<D: DataSource>(
 }
 
 /// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
-/// series.
+/// series. One that has only markers does not count.
 pub(crate) async fn check_series_limit<D: DataSource>(
     storage: &StepSource<'_, D>,
     scan: &MeasurementScan,
@@ -148,7 +148,7 @@ pub(crate) async fn check_series_limit<D: DataSource>(
     limits: &Limits,
 ) -> Result<()> {
     let time = time_range(plan.read_range.0, plan.read_range.1);
-    let series = |time| scan.request(SchemaQueryKind::Series, time, limits.budget_bytes);
+    let series = |time| scan.request(storage.value_series_kind(), time, limits.budget_bytes);
     check_series_count(storage, &scan.measurement.policy, time, series, limits.series_max).await
 }
 

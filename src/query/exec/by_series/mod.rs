@@ -109,9 +109,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
                 request.dimensions.push(tag.clone());
             }
         }
-        if !(1..SERIES_MAX).contains(&request.series_max) {
-            request.series_max = SERIES_MAX;
-        }
+        request.series_max = SERIES_MAX;
         let merged = match start_scan(scan, plan, &StepSource::direct(storage), context, &request).await {
             Err(error) if is_too_large(&error) => return Ok(None),
             merged => merged?,
