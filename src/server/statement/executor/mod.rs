@@ -52,6 +52,12 @@ pub(crate) use display::display_text;
 pub(crate) use kind::{has_secret, is_mutation};
 pub use request::RequestContext;
 
+/// How long a remote read waits for `max-concurrent-queries`: Prometheus's default `remote_timeout`.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Queries end on any core, so a waiting one polls.
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A core's statement executor. Cheap to clone.
 #[derive(Clone)]
 pub struct Executor(Rc<Inner>);
@@ -258,17 +264,31 @@ impl Executor {
         }
     }
 
+    /// Waits a while for the concurrency limit. Prometheus sends its next selector while the last still
+    /// streams, so one expression would otherwise need a slot for each.
+    async fn wait_for_slot(&self, class: AdmissionClass) {
+        let runtime = self.0.cores.runtime();
+        let slot = async {
+            while self.0.tracker.check_slot(class).is_err() {
+                runtime.sleep(SLOT_POLL_INTERVAL).await;
+            }
+        };
+        runtime.timeout(self.0.timeout.unwrap_or(SLOT_WAIT_MAX).min(SLOT_WAIT_MAX), slot).await;
+    }
+
     async fn admit_and_run(&self, job: &Job<'_>, sink: &mut dyn ResultSink) -> Result<()> {
         let (inner, request, statement) = (&*self.0, job.request, job.resolved.original());
         let runtime = inner.cores.runtime();
         let query_context = QueryContext::new(inner.limits);
-        let started_ns = runtime.monotonic_ns();
         let admission = match statement {
             Statement::ShowQueries { .. } | Statement::KillQuery { .. } => AdmissionClass::Exempt,
             _ if request.user().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
             _ => AdmissionClass::Normal,
         };
-        let client = request.client.clone();
+        if request.remote_read.is_some() {
+            Box::pin(self.wait_for_slot(admission)).await;
+        }
+        let (client, started_ns) = (request.client.clone(), runtime.monotonic_ns());
         let tracked =
             inner.tracker.begin(&request.database, client, query_context.clone(), started_ns, admission)?;
         let text = LazyCell::new(|| Rc::<str>::from(display_text(statement)));
