@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 
 use tidemark_model::point;
-use tidemark_model::{MARKER_FIELD, TIME_MAX, TIME_MIN, Value, series_key};
+use tidemark_model::{MARKER_FIELD, TIME_MAX, TIME_MIN, Value, label, series_key};
 
 use super::format::{put_point, put_row};
 use super::line::is_printable;
@@ -20,6 +20,9 @@ use super::{KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, SinkAction, S
 
 /// The field that holds a finite Prometheus sample.
 pub const SAMPLE_FIELD: &[u8] = b"value";
+
+/// How much of a refused name its error shows.
+const QUOTED_NAME_BYTES_MAX: usize = 256;
 
 /// The approximate memory overhead of a row and of a series, excluding values and key.
 const ROW_BYTES: usize = size_of::<Row>();
@@ -149,6 +152,22 @@ impl Points {
         let series = self.canonical_series(&key, &measurement);
         self.key = key;
         series
+    }
+
+    /// Like [`series`](Self::series), but keeps each value [exactly](label), and refuses a name that it would
+    /// have to change.
+    pub fn exact_series(&mut self, metric: &[u8], labels: &[(&[u8], &[u8])]) -> Series {
+        let mut names = labels.iter().map(|(name, _)| *name).chain([metric]);
+        if let Some(name) = names.find(|name| !label::is_storable(name)) {
+            let name = String::from_utf8_lossy(&name[..name.len().min(QUOTED_NAME_BYTES_MAX)]);
+            let reason = format!("the name {name:?} has a line break or ends with a backslash: relabel it");
+            let key = series_key::escape_measurement(&label::stored_form(metric));
+            return Series(Err(self.add_rejection(reason, key)));
+        }
+        let edited = labels.iter().filter(|(_, value)| !label::is_storable(value));
+        let edits = Vec::from_iter(edited.map(|(name, value)| (label::edits_key(name), label::edits(value))));
+        let edits = edits.iter().map(|(key, edits)| (key.as_slice(), edits.as_slice()));
+        self.series(metric, labels.iter().copied().chain(edits))
     }
 
     /// Registers a series whose key is known to be canonical and valid.
@@ -330,12 +349,12 @@ impl Points {
         }
     }
 
-    /// Returns the [`stored_name`], and remembers the first name that loses a backslash.
+    /// Returns the [stored form](label::stored_form), and remembers the first name that loses a backslash.
     fn sanitize_name<'n>(&mut self, name: &'n [u8]) -> Cow<'n, [u8]> {
         if name.ends_with(b"\\") && self.trimmed_name.is_none() {
             self.trimmed_name = Some(String::from_utf8_lossy(name).into_owned());
         }
-        stored_name(name)
+        label::stored_form(name)
     }
 
     /// Passes up to `points_max` points to the sink, starting at index `at`. Stops early if the sink pauses.
@@ -379,17 +398,6 @@ fn escape_tag(name: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let mut escaped = Vec::with_capacity(name.len() + 4);
     series_key::escape_tag_into(&mut escaped, &name);
     Cow::Owned(escaped)
-}
-
-/// Trims trailing backslashes and replaces newlines, so that a series key can hold a name or a tag value.
-pub fn stored_name(mut name: &[u8]) -> Cow<'_, [u8]> {
-    while let Some(rest) = name.strip_suffix(b"\\") {
-        name = rest;
-    }
-    if memchr::memchr(b'\n', name).is_none() {
-        return Cow::Borrowed(name);
-    }
-    Cow::Owned(name.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! This crate must not know about storage, the network or queries.
 
 pub mod cpu;
+pub mod label;
 mod marker;
 pub mod point;
 pub mod series_key;

@@ -2,12 +2,14 @@
 //!
 //! The *label set* of a series is its tags, with the measurement as `__name__` in place of any stored tag of
 //! that name. It is encoded as a [`tuple`](mod@tuple) of names and values, sorted by name, so its byte order
-//! is Prometheus's order of series. Invalid UTF-8 is replaced, because Protobuf strings cannot hold it.
+//! is Prometheus's order of series. Values have their [edits](label) applied. Invalid UTF-8 is replaced,
+//! because Protobuf strings cannot hold it.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
-use tidemark_model::series_key;
+use tidemark_model::{label, series_key};
 
 use super::page::tuple;
 use crate::data::TagFilter;
@@ -21,29 +23,47 @@ pub const METRIC_NAME: &[u8] = b"__name__";
 /// Names and values, sorted. Lists compare as in Prometheus.
 pub type Labels = Vec<(Vec<u8>, Vec<u8>)>;
 
+type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+
 pub(super) fn is_grouped_by(dimensions: &[Vec<u8>]) -> bool {
     matches!(dimensions, [only] if only == DIMENSION)
 }
 
 /// Replaces `out` with the label set of a measurement and its unescaped tags.
-pub fn encode<'a>(
-    measurement: Cow<'a, [u8]>,
-    tags: impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)>,
-    out: &mut Vec<u8>,
-) {
+pub fn encode<'a>(measurement: Cow<'a, [u8]>, tags: impl Iterator<Item = Label<'a>>, out: &mut Vec<u8>) {
     let valid = |text: Cow<'a, [u8]>| match text.is_ascii() {
         true => text,
         false => Cow::Owned(String::from_utf8_lossy(&text).into_owned().into_bytes()),
     };
     let tags = tags.filter(|(name, value)| !value.is_empty() && **name != *METRIC_NAME);
     let labels = std::iter::once((Cow::Borrowed(METRIC_NAME), measurement)).chain(tags);
-    let mut labels: SmallVec<[_; 16]> = labels.map(|(name, value)| (valid(name), valid(value))).collect();
+    let mut labels: SmallVec<[Label; 16]> = labels.map(|(name, value)| (valid(name), valid(value))).collect();
     labels.sort_unstable();
+    if labels.iter().any(|(name, _)| name.starts_with(label::EDITS_PREFIX)) {
+        apply_edits(&mut labels);
+    }
     out.clear();
     for (name, value) in &labels {
         tuple::put(out, name);
         tuple::put(out, value);
     }
+}
+
+/// Returns the label whose edits a tag holds. A metric name has none.
+pub fn edited_label(tag_key: &[u8]) -> Option<&[u8]> {
+    tag_key.strip_prefix(label::EDITS_PREFIX).filter(|name| !name.is_empty() && *name != METRIC_NAME)
+}
+
+/// Applies and removes the edits among sorted labels.
+#[cold]
+fn apply_edits(labels: &mut SmallVec<[Label<'_>; 16]>) {
+    let (edits, others): (Vec<_>, Vec<_>) = labels.drain(..).partition(|it| edited_label(&it.0).is_some());
+    let mut values = BTreeMap::from_iter(others);
+    for (key, edits) in &edits {
+        let value = values.entry(edited_label(key).unwrap_or_default().to_vec().into()).or_default();
+        *value = label::restore(value, edits).into();
+    }
+    labels.extend(values.into_iter().filter(|(_, value)| !value.is_empty()));
 }
 
 /// Replaces `out` with the label set of a canonical series key.
@@ -61,11 +81,11 @@ pub fn decode(mut label_set: &[u8]) -> Labels {
 
 /// Returns filters that all series of a label set pass. So do those with further tags.
 pub(super) fn filters(label_set: &[u8]) -> impl Iterator<Item = TagFilter> {
-    let is_stored_form = |text: &[u8]| !String::from_utf8_lossy(text).contains(char::REPLACEMENT_CHARACTER);
+    let is_valid = |text: &[u8]| !String::from_utf8_lossy(text).contains(char::REPLACEMENT_CHARACTER);
     decode(label_set).into_iter().filter_map(move |(name, value)| {
         let is_tag = name != METRIC_NAME && name != TagFilter::MEASUREMENT;
-        (is_tag && is_stored_form(&name) && is_stored_form(&value))
-            .then_some(TagFilter::Equal { name, value })
+        (is_tag && is_valid(&name) && is_valid(&value))
+            .then(|| TagFilter::Equal { name, value: label::stored_form(&value).into_owned() })
     })
 }
 
@@ -75,7 +95,8 @@ mod tests {
 
     #[test]
     fn label_sets_sort_as_in_prometheus() {
-        let cases: [(&[u8], &str); 7] = [
+        let cases: [(&[u8], &str); 9] = [
+            (b"z,__tidemark_Dir=b", "Dir=\\ __name__=z"),
             (b"z,Host=a", "Host=a __name__=z"),
             (b"m", "__name__=m"),
             (b"m,__name__=other,a=1", "__name__=m a=1"),
@@ -83,6 +104,7 @@ mod tests {
             (b"m,a=1\\ 1", "__name__=m a=1 1"),
             (b"m,a!=\xff,a\\ =1", "__name__=m a =1 a!=\u{fffd}"),
             (b"m,b=0", "__name__=m b=0"),
+            (b"m,__tidemark_b=nb,b=0\\n", "__name__=m b=0\n\\"),
         ];
         let (mut previous, mut label_set) = (Vec::new(), Vec::new());
         for (key, expected) in cases {

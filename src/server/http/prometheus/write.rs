@@ -130,7 +130,8 @@ impl Http {
             memory.set(memory.bytes().max((message.held_bytes + points.bytes()) as u64));
             totals.add(self.write_batch(head, &request, points).await);
         };
-        let options = Options { validate_keys: request.validate_keys, non_finite };
+        let has_exact_labels = self.cores.view().current().supports(Feature::LabelSetScans);
+        let options = Options { validate_keys: request.validate_keys, non_finite, has_exact_labels };
         let skipped = for_each_batch(&message, options, write).await?;
         *written = totals.written;
         let dropped = skipped.non_finite + skipped.histograms;
@@ -192,7 +193,7 @@ pub fn fuzz_write_v2(request: &[u8], bytes_max: u64) -> u64 {
 fn fuzz_batches(message: &WriteMessage<'_>) -> u64 {
     let mut charged = batch_bytes(message.expanded_bytes);
     let write = async |points: Points| charged = charged.max(points.bytes());
-    let options = Options { validate_keys: true, non_finite: NonFinite::Store };
+    let options = Options { validate_keys: true, non_finite: NonFinite::Store, has_exact_labels: true };
     let _ = futures_lite::future::block_on(for_each_batch(message, options, write));
     charged as u64
 }

@@ -37,6 +37,8 @@ pub(super) fn batch_bytes(message_bytes: usize) -> usize {
 pub(super) struct Options {
     pub validate_keys: bool,
     pub non_finite: NonFinite,
+    /// Whether to store [edits](tidemark_model::label), which a node of 0.2.0 would return as labels.
+    pub has_exact_labels: bool,
 }
 
 /// What a message holds that is in no batch.
@@ -166,7 +168,10 @@ impl<'m, W: AsyncFnMut(Points)> Converter<'m, W> {
                 self.flush().await?;
                 series = None;
             }
-            let register = || self.points.series(labels.metric, labels.tags.iter().copied());
+            let register = || match self.options.has_exact_labels {
+                true => self.points.exact_series(labels.metric, &labels.tags),
+                false => self.points.series(labels.metric, labels.tags.iter().copied()),
+            };
             let series = *series.get_or_insert_with(register);
             self.points.add_sample(series, timestamp.saturating_mul(1_000_000), value);
         }

@@ -10,7 +10,8 @@ use tidemark_model::{MARKER_FIELD, series_key};
 
 use super::*;
 
-const OPTIONS: Options = Options { validate_keys: false, non_finite: NonFinite::Store };
+const OPTIONS: Options =
+    Options { validate_keys: false, non_finite: NonFinite::Store, has_exact_labels: true };
 const NOW_MS: i64 = 1 << 40;
 
 #[derive(Debug, Clone, Default)]
@@ -272,8 +273,13 @@ fn any_series() -> impl Strategy<Value = Series> {
 }
 
 fn any_options() -> impl Strategy<Value = Options> {
-    (any::<bool>(), prop_oneof![Just(NonFinite::Store), Just(NonFinite::Skip)])
-        .prop_map(|(validate_keys, non_finite)| Options { validate_keys, non_finite })
+    (any::<bool>(), prop_oneof![Just(NonFinite::Store), Just(NonFinite::Skip)], any::<bool>()).prop_map(
+        |(validate_keys, non_finite, has_exact_labels)| Options {
+            validate_keys,
+            non_finite,
+            has_exact_labels,
+        },
+    )
 }
 
 proptest! {

@@ -1,0 +1,101 @@
+//! Stores any Prometheus label value in a series key, which cannot hold a line break or a trailing backslash.
+//!
+//! The tag has the value's [stored form](stored_form). If that differs, a second tag has the *edits* that
+//! [`restore`] the value: a letter for each `\n` up to the last line break, `n` for a line break and `-` for
+//! those two characters, and then `b` for each trailing backslash.
+//!
+//! ```text
+//! path="C:\"             path=C:,__tidemark_path=b
+//! path="C:\new<LF>x"     path=C:\new\nx,__tidemark_path=-n
+//! ```
+
+use std::borrow::Cow;
+
+/// The key of the tag with a label's edits is this prefix and the label's name. Prometheus reserves names
+/// that begin with two underscores.
+pub const EDITS_PREFIX: &[u8] = b"__tidemark_";
+
+pub fn edits_key(label: &[u8]) -> Vec<u8> {
+    [EDITS_PREFIX, label].concat()
+}
+
+fn without_trailing_backslashes(text: &[u8]) -> &[u8] {
+    &text[..text.iter().rposition(|byte| *byte != b'\\').map_or(0, |last| last + 1)]
+}
+
+/// Returns whether a series key can hold `text` as it is.
+#[inline]
+pub fn is_storable(text: &[u8]) -> bool {
+    !text.ends_with(b"\\") && !text.contains(&b'\n')
+}
+
+/// Trims trailing backslashes, and replaces each line break with the two characters `\n`.
+#[inline]
+pub fn stored_form(text: &[u8]) -> Cow<'_, [u8]> {
+    let text = without_trailing_backslashes(text);
+    if !text.contains(&b'\n') {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(Vec::from_iter(text.split(|byte| *byte == b'\n')).join(&b"\\n"[..]))
+}
+
+/// Returns the edits that turn the stored form back into `value`. They are empty if it is storable.
+pub fn edits(value: &[u8]) -> Vec<u8> {
+    let trimmed = without_trailing_backslashes(value);
+    let end = trimmed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+    let letter = |at: usize| match &trimmed[at..] {
+        [b'\n', ..] => Some(b'n'),
+        [b'\\', b'n', ..] => Some(b'-'),
+        _ => None,
+    };
+    (0..end).filter_map(letter).chain(value[trimmed.len()..].iter().map(|_| b'b')).collect()
+}
+
+/// Applies `edits` to a stored form. Line protocol can write any edits, so those that do not fit are ignored.
+pub fn restore(mut stored: &[u8], edits: &[u8]) -> Vec<u8> {
+    let mut value = Vec::with_capacity(stored.len() + edits.len());
+    for &letter in edits.iter().filter(|letter| b"n-".contains(letter)) {
+        let Some(at) = stored.windows(2).position(|pair| pair == b"\\n") else { break };
+        value.extend_from_slice(&stored[..at]);
+        value.extend_from_slice(if letter == b'n' { b"\n" } else { b"\\n" });
+        stored = &stored[at + 2..];
+    }
+    value.extend_from_slice(stored);
+    value.extend(edits.iter().filter(|letter| **letter == b'b').map(|_| b'\\'));
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_have_their_documented_form() {
+        for (value, stored, expected) in [
+            ("C:\\", "C:", "b"),
+            ("C:\\new\nx\\n", "C:\\new\\nx\\n", "-n"),
+            ("\\\\", "", "bb"),
+            ("\\n", "\\n", ""),
+        ] {
+            assert_eq!(*stored_form(value.as_bytes()), *stored.as_bytes());
+            assert_eq!(edits(value.as_bytes()), expected.as_bytes());
+        }
+    }
+
+    #[test]
+    fn every_value_is_restored() {
+        for length in 0..=6 {
+            for digits in 0..4usize.pow(length) {
+                let value = Vec::from_iter((0..length).map(|at| b"\\\nnb"[digits >> (2 * at) & 3]));
+                let (stored, edits) = (stored_form(&value), edits(&value));
+                assert!(is_storable(&stored) && edits.is_empty() == is_storable(&value), "{value:?}");
+                assert_eq!(restore(&stored, &edits), value);
+            }
+        }
+    }
+
+    #[test]
+    fn edits_that_do_not_fit_are_ignored() {
+        assert_eq!(restore(b"a\\nb", b"?nn-"), b"a\nb");
+    }
+}
