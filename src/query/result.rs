@@ -10,7 +10,7 @@ use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::request::Groups;
 use tidemark_memory::{QueryAccount, Reservation};
 
-use super::error::Result;
+use super::error::{QueryError, Result};
 
 /// A dynamically typed value, used in columns such as those of SHOW statements.
 #[derive(Debug, Clone, PartialEq)]
@@ -150,6 +150,16 @@ pub trait ResultSink {
 
     /// Tells whether the following [samples](crate::samples) are in label order, which they are at first.
     fn set_ordered(&mut self, _is_ordered: bool) {}
+
+    /// Returns how many [samples](crate::samples) a series may have, if the sink has a limit.
+    fn series_samples_max(&self) -> Option<u64> {
+        None
+    }
+
+    /// Called if a series exceeds that limit. Returns the error that ends the read.
+    fn refuse_long_series(&mut self) -> QueryError {
+        QueryError::Aborted
+    }
 
     /// Accepts a chunk, waiting until there is capacity for it.
     fn series(&mut self, series: Series) -> Sending<'_>;

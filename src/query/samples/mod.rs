@@ -8,6 +8,7 @@
 //!   series are read first, and are unordered if they come from several measurements.
 //! - Below feature level 6, the cores group by tag keys, and all series are unordered.
 
+mod lengths;
 mod rows;
 mod selector;
 pub mod xor;
@@ -24,8 +25,11 @@ use tidemark_engine::task::YieldBudget;
 use tidemark_influxql::ast::{SelectStatement, Source};
 use tidemark_model::{FieldType, MARKER_FIELD};
 
+pub use self::lengths::UNCHECKED_BYTES_MAX;
+use self::lengths::UncheckedOutput;
 use self::rows::Samples;
 pub use self::rows::columns;
+use self::selector::MATCH_NS;
 pub use self::selector::{Matcher, Selector, Values};
 use crate::context::QueryContext;
 use crate::error::{Result, bail};
@@ -38,6 +42,8 @@ use crate::source::{ChunkStream, DataSource, PolicyName, resolve_policy};
 use crate::tag_filter::value_filter;
 
 const VALUE_FIELD: &[u8] = b"value";
+
+const MILLISECOND_NS: i64 = 1_000_000;
 
 /// Estimated costs in nanoseconds, including the sink's: of a sample, and of a chunk or a measurement.
 const SAMPLE_NS: u64 = 20;
@@ -57,8 +63,10 @@ pub async fn read_samples<D: DataSource>(
     let [Source::Measurement(measurement)] = statement.sources.as_slice() else {
         bail!("BUG: a remote read must have one source");
     };
-    let read = Read { source, policy: resolve_policy(source, measurement)?, selector, context };
-    let schemas = read.schemas().await?;
+    let (policy, unchecked) = (resolve_policy(source, measurement)?, UncheckedOutput::default());
+    let mut read = Read { source, policy, selector, context, schemas: Vec::new(), unchecked };
+    read.schemas = read.find_schemas().await?;
+    let schemas = &read.schemas;
     if let Some(text) = warning() {
         sink.message("warning", &text).await?;
     }
@@ -86,9 +94,24 @@ enum Part {
     Late,
 }
 
-/// Returns the tag keys that sort before `__name__`.
+impl Part {
+    /// Returns the filter for those series of this part that pass `filters`.
+    fn filter(self, schema: &MeasurementSchema, mut filters: Vec<TagFilter>) -> Option<TagFilter> {
+        let has_key = |is_set| early_keys(schema).map(move |key| value_filter("", key.clone(), is_set));
+        match self {
+            Self::Whole => {}
+            Self::Early => filters.push(TagFilter::any(has_key(true))),
+            Self::Late => filters.extend(has_key(false)),
+        }
+        if filters.len() > 1 { Some(TagFilter::all(filters)) } else { filters.pop() }
+    }
+}
+
+/// Returns the tag keys of the labels that sort before `__name__`.
 fn early_keys(schema: &MeasurementSchema) -> impl Iterator<Item = &Vec<u8>> {
-    schema.tag_keys.iter().filter(|key| String::from_utf8_lossy(key).as_bytes() < METRIC_NAME)
+    schema.tag_keys.iter().filter(|key| {
+        String::from_utf8_lossy(label_set::edited_label(key).unwrap_or(key)).as_bytes() < METRIC_NAME
+    })
 }
 
 /// Returns the dimensions for nodes that cannot group by label set.
@@ -101,11 +124,13 @@ struct Read<'a, D> {
     policy: PolicyName,
     selector: &'a Selector,
     context: &'a QueryContext,
+    schemas: Vec<MeasurementSchema>,
+    unchecked: UncheckedOutput,
 }
 
 impl<D: DataSource> Read<'_, D> {
     /// Returns the matching measurements that may have samples, sorted by name.
-    async fn schemas(&self) -> Result<Vec<MeasurementSchema>> {
+    async fn find_schemas(&self) -> Result<Vec<MeasurementSchema>> {
         let (selector, measurements) = (self.selector, self.selector.listed_names());
         if selector.time.is_empty() || measurements.as_ref().is_some_and(Vec::is_empty) {
             return Ok(Vec::new());
@@ -128,7 +153,9 @@ impl<D: DataSource> Read<'_, D> {
         if let Some(SchemaQueryReply::Schema(all)) = merge_schema_replies(replies, &YieldBudget::new()).await
         {
             for schema in all {
-                self.context.consume_cpu_budget(CHUNK_NS + selector.cost_ns()).await?;
+                self.context
+                    .consume_cpu_budget(CHUNK_NS + MATCH_NS * selector.name_matchers.len() as u64)
+                    .await?;
                 if schema.fields.iter().any(|(name, _)| name == VALUE_FIELD || name == MARKER_FIELD)
                     && selector.name_matchers.iter().all(|matcher| matcher.matches(&schema.measurement))
                 {
@@ -156,45 +183,41 @@ impl<D: DataSource> Read<'_, D> {
         part: Part,
         storage: StepSource<'_, D>,
     ) -> Result<MergedScan<D::Stream>> {
-        let (limits, selector) = (self.context.limits(), self.selector);
-        let has_key = |is_set| early_keys(schema).map(move |key| value_filter("", key.clone(), is_set));
-        let mut filters = selector.tags.clone();
-        match part {
-            Part::Whole => {}
-            Part::Early => filters.push(TagFilter::any(has_key(true))),
-            Part::Late => filters.extend(has_key(false)),
-        }
-        let request = ScanRequest {
+        let limits = self.context.limits();
+        let series = |time| SchemaQuery {
+            shards: Vec::new(),
+            measurements: Some(vec![schema.measurement.clone()]),
+            time,
+            series: part.filter(schema, self.selector.stored_filters()),
+            kind: storage.value_series_kind(),
+            limit: 0,
+            budget_bytes: limits.budget_bytes,
+        };
+        check_series_count(&storage, &self.policy, self.selector.time, series, limits.series_max).await?;
+        Ok(MergedScan::new(storage.scan(&self.policy, &self.scan_request(schema, part)).await?, false))
+    }
+
+    fn scan_request(&self, schema: &MeasurementSchema, part: Part) -> ScanRequest {
+        ScanRequest {
             shards: Vec::new(),
             measurement: schema.measurement.clone(),
-            time: selector.time,
-            series: if filters.len() > 1 { Some(TagFilter::all(filters)) } else { filters.pop() },
+            time: self.selector.time,
+            series: part.filter(schema, self.selector.scan_filters(schema)),
             rows: None,
             columns: vec![
                 ScanColumn::Field { name: VALUE_FIELD.to_vec(), as_type: FieldType::Float, cast: true },
                 ScanColumn::Field { name: MARKER_FIELD.to_vec(), as_type: FieldType::Integer, cast: false },
             ],
-            dimensions: match selector.has_label_sets {
+            dimensions: match self.selector.has_label_sets {
                 true => vec![label_set::DIMENSION.to_vec()],
                 false => label_keys(schema).cloned().collect(),
             },
             descending: false,
             derivations: Vec::new(),
             output: ScanOutput::Rows { limit: 0, lookahead: false },
-            budget_bytes: limits.budget_bytes,
-            series_max: limits.series_max,
-        };
-        let series = |time| SchemaQuery {
-            shards: Vec::new(),
-            measurements: Some(vec![request.measurement.clone()]),
-            time,
-            series: request.series.clone(),
-            kind: SchemaQueryKind::Series,
-            limit: 0,
-            budget_bytes: limits.budget_bytes,
-        };
-        check_series_count(&storage, &self.policy, request.time, series, limits.series_max).await?;
-        Ok(MergedScan::new(storage.scan(&self.policy, &request).await?, false))
+            budget_bytes: self.context.limits().budget_bytes,
+            series_max: 0,
+        }
     }
 
     /// Sends each chunk only once the next is known, because a millisecond can span both.
@@ -207,9 +230,10 @@ impl<D: DataSource> Read<'_, D> {
     ) -> Result<()> {
         // The labels are `None` if the selector rejects them.
         let mut held: Option<(ScanGroup, Option<Labels>, Samples)> = None;
+        let matchers = self.selector.remaining_matchers(schema);
         while let Some(chunk) = scan.next(None).await? {
             let rows = chunk.times.len() as u64;
-            self.context.count_points(rows)?;
+            self.check_lengths_in_time(&chunk, sink).await?;
             let samples = Samples::new(chunk.times, chunk.columns)?;
             let labels = match held.take() {
                 Some((group, labels, mut previous)) if group == chunk.group => {
@@ -221,12 +245,17 @@ impl<D: DataSource> Read<'_, D> {
                     if let Some((_, labels, previous)) = other {
                         previous.send(labels, sink).await?;
                     }
-                    self.selector.finish_labels(self.labels(schema, &chunk.group))
+                    let labels = self.labels(schema, &chunk.group);
+                    matchers.iter().all(|matcher| matcher.matches(&labels)).then_some(labels)
                 }
             };
+            if labels.is_some() {
+                self.context.count_points(samples.value_rows)?;
+            }
             held = Some((chunk.group, labels, samples));
             reclaim_memory();
-            self.context.consume_cpu_budget(CHUNK_NS + self.selector.cost_ns() + SAMPLE_NS * rows).await?;
+            let cost_ns = CHUNK_NS + MATCH_NS * matchers.len() as u64 + SAMPLE_NS * rows;
+            self.context.consume_cpu_budget(cost_ns).await?;
         }
         self.context.record_scan_peak(scan.peak_bytes());
         drop(scan);

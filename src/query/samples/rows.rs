@@ -3,16 +3,17 @@
 use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::scan::label_set::Labels;
 
+use super::MILLISECOND_NS;
 use crate::error::{Result, bail};
 use crate::result::{Cells, ResultSink, Series};
-
-const MILLISECOND_NS: i64 = 1_000_000;
 
 /// Consecutive samples of one series.
 pub(super) struct Samples {
     /// In milliseconds, strictly ascending.
     times: Vec<i64>,
     values: Vec<f64>,
+    /// How many of the scanned rows were no markers.
+    pub value_rows: u64,
 }
 
 impl Samples {
@@ -28,8 +29,9 @@ impl Samples {
         else {
             bail!("BUG: unexpected columns in a scan for samples");
         };
+        let value_rows = present.as_ref().map_or(values.len(), |present| present.count());
         // Every row has one of the two fields.
-        if let Some(present) = present.filter(|present| present.count() < values.len()) {
+        if let Some(present) = present.filter(|_| value_rows < values.len()) {
             for (row, (value, marker)) in values.iter_mut().zip(markers).enumerate() {
                 if !present.get(row) {
                     *value = f64::from_bits(marker as u64);
@@ -47,7 +49,7 @@ impl Samples {
             values.retain(|_| is_last.next().unwrap_or(true));
             times.dedup();
         }
-        Ok(Self { times, values })
+        Ok(Self { times, values, value_rows: value_rows as u64 })
     }
 
     /// Drops the last sample if `next` begins in the same millisecond.

@@ -1,35 +1,35 @@
 //! The series and the time range that a remote read asks for.
+//!
+//! The cores filter by stored tags. Where those [differ from the labels](label), the filters pass more series,
+//! and the coordinator tests their labels.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use tidemark_engine::data::TagFilter;
-use tidemark_engine::scan::label_set::Labels;
+use tidemark_engine::scan::label_set::{Labels, METRIC_NAME, edited_label};
+use tidemark_engine::scan::request::MeasurementSchema;
+use tidemark_influxql::ast::Regex;
 use tidemark_influxql::regex::Pattern;
-use tidemark_model::TimeRange;
+use tidemark_model::{TimeRange, label};
+
+use crate::tag_filter::{regex_filter, value_filter};
 
 /// Estimated cost of testing a value against a matcher, in nanoseconds.
-const MATCH_NS: u64 = 100;
+pub(super) const MATCH_NS: u64 = 100;
 
-/// A Prometheus selector. Names and values are in their stored form.
+/// A Prometheus selector.
 #[derive(Debug)]
 pub struct Selector {
     pub time: TimeRange,
     /// Whether all nodes can group by label set and list the marker field, as of feature level 6.
     pub has_label_sets: bool,
     /// The matchers on the metric name.
-    pub name_matchers: Vec<Matcher>,
+    pub(super) name_matchers: Vec<Matcher>,
     /// One of those as a filter, with which the cores open only matching measurements.
-    pub name_filter: Option<TagFilter>,
-    /// The matchers on the label `_name`, which in a filter would stand for the measurement.
-    pub name_tag_matchers: Vec<Matcher>,
-    /// The matchers on all other labels.
-    pub tags: Vec<TagFilter>,
-    /// By label, the value of an equality matcher, if it differs from its stored form. All series have that
-    /// label with the same value, so replacing it keeps their order.
-    pub original_values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(super) name_filter: Option<TagFilter>,
+    label_matchers: Vec<LabelMatcher>,
 }
 
-/// A matcher that the coordinator tests.
 #[derive(Debug)]
 pub struct Matcher {
     pub values: Values,
@@ -40,24 +40,85 @@ pub struct Matcher {
 pub enum Values {
     /// Sorted and distinct.
     Listed(Vec<Vec<u8>>),
-    Pattern(Box<Pattern>),
+    Pattern(Box<(Regex, Pattern)>),
 }
 
 impl Matcher {
     pub(super) fn matches(&self, value: &[u8]) -> bool {
         let is_included = match &self.values {
             Values::Listed(list) => list.binary_search_by(|listed| listed.as_slice().cmp(value)).is_ok(),
-            Values::Pattern(pattern) => pattern.is_match(value),
+            Values::Pattern(pattern) => pattern.1.is_match(value),
         };
         is_included != self.is_negated
     }
 }
 
+#[derive(Debug)]
+pub(super) struct LabelMatcher {
+    name: Vec<u8>,
+    matcher: Matcher,
+    /// The matcher applied to the stored tag. `None` for `_name`, which in a filter is the measurement.
+    filter: Option<TagFilter>,
+}
+
+impl LabelMatcher {
+    fn new(name: Vec<u8>, matcher: Matcher) -> Self {
+        let filter = (name != TagFilter::MEASUREMENT).then(|| match &matcher.values {
+            Values::Pattern(pattern) => regex_filter(&pattern.0, name.clone(), matcher.is_negated),
+            Values::Listed(values) => {
+                let filters = values.iter().map(|value| listed_filter(&name, value, matcher.is_negated));
+                match (Vec::from_iter(filters), matcher.is_negated) {
+                    (mut only, _) if only.len() == 1 => only.remove(0),
+                    (all, true) => TagFilter::And(all),
+                    (any, false) => TagFilter::Or(any),
+                }
+            }
+        });
+        Self { name, matcher, filter }
+    }
+
+    /// Returns whether the filter can reject a series that matches once its edits are applied.
+    fn may_miss_edited(&self) -> bool {
+        self.matcher.is_negated || matches!(self.matcher.values, Values::Pattern(_))
+    }
+
+    pub(super) fn matches(&self, labels: &Labels) -> bool {
+        let found = labels.binary_search_by(|(name, _)| name.cmp(&self.name));
+        self.matcher.matches(found.map_or(&[], |at| &labels[at].1))
+    }
+}
+
+/// Returns the filter for one listed value. Unless it is negated, it passes all series with that label.
+fn listed_filter(name: &[u8], value: &[u8], is_negated: bool) -> TagFilter {
+    if is_negated || label::is_storable(value) {
+        return value_filter(value, name.to_vec(), is_negated);
+    }
+    TagFilter::And(vec![
+        value_filter(label::stored_form(value), name.to_vec(), false),
+        value_filter(label::edits(value), label::edits_key(name), false),
+    ])
+}
+
+/// Returns the labels that have edits in some series of a measurement.
+fn edited_labels(schema: &MeasurementSchema) -> BTreeSet<&[u8]> {
+    schema.tag_keys.iter().filter_map(|key| edited_label(key)).collect()
+}
+
 impl Selector {
     /// Creates a selector of all series.
     pub fn new(time: TimeRange, has_label_sets: bool) -> Self {
-        let (name_matchers, name_filter, name_tag_matchers, tags, original_values) = Default::default();
-        Self { time, has_label_sets, name_matchers, name_filter, name_tag_matchers, tags, original_values }
+        let (name_matchers, name_filter, label_matchers) = Default::default();
+        Self { time, has_label_sets, name_matchers, name_filter, label_matchers }
+    }
+
+    pub fn add(&mut self, name: &[u8], matcher: Matcher) {
+        if name != METRIC_NAME {
+            return self.label_matchers.push(LabelMatcher::new(name.to_vec(), matcher));
+        }
+        if let (Values::Pattern(pattern), false) = (&matcher.values, matcher.is_negated) {
+            self.name_filter = Some(regex_filter(&pattern.0, TagFilter::MEASUREMENT.to_vec(), false));
+        }
+        self.name_matchers.push(matcher);
     }
 
     /// Returns the only measurements that can match, if a matcher lists them.
@@ -66,26 +127,32 @@ impl Selector {
             Values::Listed(names) if !matcher.is_negated => Some(names),
             _ => None,
         });
-        Some(lists.min_by_key(|names| names.len())?.iter().filter(|name| !name.is_empty()).cloned().collect())
+        let names = lists.min_by_key(|names| names.len())?.iter();
+        Some(names.filter(|name| !name.is_empty() && label::is_storable(name)).cloned().collect())
     }
 
-    /// Returns the estimated cost of testing a measurement or a series, in nanoseconds.
-    pub(super) fn cost_ns(&self) -> u64 {
-        MATCH_NS * (self.name_matchers.len() + self.name_tag_matchers.len()) as u64
+    /// Returns the filters for the series whose stored tags match. `max-select-series` counts those.
+    pub(super) fn stored_filters(&self) -> Vec<TagFilter> {
+        self.label_matchers.iter().filter_map(|matcher| matcher.filter.clone()).collect()
     }
 
-    /// Returns the labels to send for a series that the cores have selected, or `None` if it does not match.
-    pub(super) fn finish_labels(&self, mut labels: Labels) -> Option<Labels> {
-        let name_tag = labels.iter().find(|(name, _)| name == TagFilter::MEASUREMENT);
-        let name_tag = name_tag.map_or(&[][..], |(_, value)| value);
-        if !self.name_tag_matchers.iter().all(|matcher| matcher.matches(name_tag)) {
-            return None;
-        }
-        for (name, value) in &mut labels {
-            if let Some(original) = self.original_values.get(name) {
-                value.clone_from(original);
-            }
-        }
-        Some(labels)
+    /// Returns filters that all matching series of a measurement pass.
+    pub(super) fn scan_filters(&self, schema: &MeasurementSchema) -> Vec<TagFilter> {
+        let edited = edited_labels(schema);
+        let filters = self.label_matchers.iter().filter_map(|matcher| {
+            let filter = matcher.filter.clone()?;
+            Some(match matcher.may_miss_edited() && edited.contains(matcher.name.as_slice()) {
+                true => TagFilter::Or(vec![filter, value_filter("", label::edits_key(&matcher.name), true)]),
+                false => filter,
+            })
+        });
+        filters.collect()
+    }
+
+    /// Returns the matchers that a series can fail although it passed the [filters](Self::scan_filters).
+    pub(super) fn remaining_matchers(&self, schema: &MeasurementSchema) -> Vec<&LabelMatcher> {
+        let edited = edited_labels(schema);
+        let remains = |it: &&LabelMatcher| it.filter.is_none() || edited.contains(it.name.as_slice());
+        self.label_matchers.iter().filter(remains).collect()
     }
 }

@@ -11,6 +11,9 @@
 /// The samples of a full chunk, as in Prometheus. Its reader decodes from the start of a chunk to seek.
 pub const CHUNK_SAMPLES: usize = 120;
 
+/// A sample takes at most 145 bits, and its share of a full chunk's header.
+pub const SAMPLE_BYTES_MAX: u64 = 19;
+
 /// Appends the chunk of 1 to [`CHUNK_SAMPLES`] samples, whose times ascend.
 pub fn encode(times: &[i64], values: &[f64], out: &mut Vec<u8>) {
     assert!(times.len() == values.len() && (1..=CHUNK_SAMPLES).contains(&times.len()));

@@ -12,7 +12,7 @@ mod malformed;
 mod newer_apis;
 mod prometheus;
 pub mod prometheus_markers;
-mod prometheus_read;
+pub mod prometheus_read;
 mod prometheus_v2;
 mod refused;
 mod rejects;

@@ -1,6 +1,7 @@
 //! Prometheus remote read in both forms. The decoder of frames and XOR chunks follows Prometheus's reader,
 //! and shares no code with the server.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -15,6 +16,7 @@ const CHUNKS: i32 = 1;
 const EQUAL: i32 = 0;
 const NOT_EQUAL: i32 = 1;
 const MATCHES: i32 = 2;
+const NOT_MATCHES: i32 = 3;
 
 const STALE_MARKER: u64 = 0x7ff0_0000_0000_0002;
 
@@ -337,17 +339,85 @@ fn label_set_is_one_series_with_one_sample_per_millisecond() {
 }
 
 #[test]
-fn series_is_found_by_its_own_labels() {
-    let labels = [("path", "C:\\"), ("text", "a\nb"), ("_name", "x")];
-    let all = labels.map(|label| series(&[("__name__", "m"), label], [(1, 1.0)]));
+fn every_label_value_comes_back_and_is_matched_exactly() {
+    let characters = ["", "\\", "\n", "n", ",", " "];
+    let values = characters.map(|a| characters.map(|b| characters.map(|c| [a, b, c].concat())));
+    let values = BTreeSet::from_iter(values.into_iter().flatten().flatten());
+    let one = |value: &str, sample| {
+        let labels = [("__name__", "m"), ("path", value)];
+        series(&labels[..if value.is_empty() { 1 } else { 2 }], [(1, sample)])
+    };
+    let all = Vec::from_iter(values.iter().zip(0..).map(|(value, at)| one(value, f64::from(at))));
     let (_node, client) = start("", &all);
-    for (at, (name, value)) in labels.into_iter().enumerate() {
-        check(&client, &[query(&[(EQUAL, "__name__", "m"), (EQUAL, name, value)])], &[&all[at..=at]]);
+    let check_matcher = |kind, value: &str, is_match: &dyn Fn(&str) -> bool| {
+        let matching = values.iter().zip(&all).filter(|(value, _)| is_match(value));
+        let expected = Vec::from_iter(matching.map(|(_, series)| series.clone()));
+        check(&client, &[query(&[(kind, "path", value)])], &[&expected]);
+    };
+    for value in &values {
+        check_matcher(EQUAL, value, &|other| other == value);
     }
-    let stored = [series(&[("__name__", "m"), ("path", "C:")], [(1, 1.0)])];
-    check(&client, &[query(&[(MATCHES, "path", r"C:\\|D:\\")])], &[&stored]);
-    check(&client, &[query(&[(NOT_EQUAL, "_name", "x"), (NOT_EQUAL, "text", "a\nb")])], &[&stored]);
+    for value in ["", "n", "n\\", "\\", "\n", "\\n"] {
+        check_matcher(NOT_EQUAL, value, &|other| other != value);
+    }
+    check_matcher(MATCHES, r"n\\|\\|\n", &|value| ["n\\", "\\", "\n"].contains(&value));
+    check_matcher(MATCHES, r"(?s).*\\", &|value| value.ends_with('\\'));
+    check_matcher(MATCHES, r"\\n?,?", &|value| ["\\", "\\n", "\\,", "\\n,"].contains(&value));
+    check_matcher(NOT_MATCHES, r"(?s).*n", &|value| !value.ends_with('n'));
+    check_matcher(NOT_MATCHES, "n|,", &|value| !["n", ","].contains(&value));
+}
+
+#[test]
+fn label_with_the_name_of_the_measurement_filter_is_matched() {
+    let all =
+        [("_name", "\\"), ("_name", "x"), ("id", "1")].map(|it| series(&[("__name__", "m"), it], [(1, 1.0)]));
+    let (_node, client) = start("", &all);
+    check(&client, &[query(&[(EQUAL, "_name", "\\")])], &[&all[..1]]);
+    check(&client, &[query(&[(EQUAL, "_name", "x")])], &[&all[1..2]]);
+    check(&client, &[query(&[(NOT_EQUAL, "_name", "\\")])], &[&all[1..]]);
     check(&client, &[query(&[(MATCHES, "_name", "m.*")])], &[&[]]);
+}
+
+#[test]
+fn name_that_cannot_be_stored_is_refused_alone() {
+    let labels: [&[_]; 3] =
+        [&[("__name__", "m")], &[("__name__", "m\\")], &[("__name__", "m"), ("a\nb", "1")]];
+    let all = labels.map(|labels| series(labels, [(1, 1.0)]));
+    let (_node, client) = start("", &[]);
+    let body = compressed(&SeriesList { series: all.to_vec() });
+    let reply = client.request("POST", "/api/v1/prom/write?db=prom", &[], &body);
+    assert!(reply.status == 400 && reply.body.contains("backslash: relabel it dropped=2"), "{reply:?}");
+    check(&client, &[query(&[]), query(&[(EQUAL, "__name__", "m\\")])], &[&all[..1], &[]]);
+}
+
+#[test]
+fn markers_count_toward_no_query_limit() {
+    let all = [("1", f64::NAN), ("2", 1.0), ("3", f64::INFINITY)];
+    let all = all.map(|(id, value)| series(&[("__name__", "m"), ("id", id)], [(1, value)]));
+    let limits = "[engine]\ncores = 1\n[coordinator]\nmax-select-series = 1\nmax-select-point = 1\n";
+    let (_node, client) = start(limits, &all);
+    check(&client, &[query(&[])], &[&all]);
+    for statement in ["SELECT value FROM m", "SELECT sum(value) FROM m GROUP BY id"] {
+        let reply = client.query("prom", statement);
+        assert!(reply.contains(",1]]") && !reply.contains("error"), "{reply}");
+    }
+}
+
+#[test]
+fn series_that_may_exceed_a_frame_comes_as_samples_even_after_others() {
+    let long = |part: i64| {
+        let samples = (0..100_000).map(|at| (100_000 * part + at, 1.0));
+        series(&[("__name__", "steady")], samples)
+    };
+    let (_node, client) = start("", &[noisy_series(10, 80_000), (0..26).map(long).collect()].concat());
+    let read = |query| {
+        let body = compressed(&ReadRequest { queries: vec![query], accepted: vec![CHUNKS, SAMPLES] });
+        client.request_bytes("POST", "/api/v1/prom/read?db=prom", &[], &body).1
+    };
+    let lengths = |all: &[Series]| Vec::from_iter(all.iter().map(|series| series.samples.len()));
+    assert_eq!(lengths(&decode_samples(&read(query(&[])))[0])[9..], [80_000, 2_600_000]);
+    let shorter = decode_frames(&read(Query { start_ms: 100_000, ..query(&[]) }), 1);
+    assert_eq!(lengths(&shorter.expect("the stream is incomplete")[0])[9..], [79_900, 2_500_000]);
 }
 
 #[test]
@@ -383,4 +453,31 @@ fn selectors_that_exceed_the_memory_can_be_open_together() {
     for stream in [(); 8].map(|()| begin_read(&client)) {
         assert!(finish_read(stream).as_ref() == Some(&all));
     }
+}
+
+#[test]
+fn selectors_that_are_open_together_share_one_query_slot() {
+    let all = noisy_series(300, 5_000);
+    let (_node, client) = start("[coordinator]\nmax-concurrent-queries = 1\n", &all);
+    for stream in [(); 3].map(|()| begin_read(&client)) {
+        assert!(finish_read(stream).as_ref() == Some(&all));
+    }
+}
+
+/// Checks a node whose cluster is below feature level 6, and has a replica of `database`.
+pub fn check_before_the_last_upgrade(client: &Client, database: &str) {
+    let one = |path, samples: &[_]| series(&[("__name__", "disk"), ("path", path)], samples.to_vec());
+    let written = vec![one("D:", &[(1, 1.0), (2, f64::NAN)]), one("C:\\", &[(1, 2.0)])];
+    let post = |route: &str, body: Vec<u8>| {
+        client.request_bytes("POST", &format!("/api/v1/prom/{route}&db={database}"), &[], &body)
+    };
+    let body = compressed(&SeriesList { series: written });
+    wait_until("the write succeeds", || post("write?consistency=quorum", body.clone()).0.status == 204);
+    let read = |accepted| {
+        let request = ReadRequest { queries: vec![query(&[(EQUAL, "__name__", "disk")])], accepted };
+        post("read?partial=true", compressed(&request)).1
+    };
+    let expected = vec![vec![one("C:", &[(1, 2.0)]), one("D:", &[(1, 1.0)])]];
+    assert_eq!(decode_samples(&read(vec![CHUNKS, SAMPLES])), expected);
+    assert_eq!(decode_frames(&read(vec![CHUNKS]), 1), Some(expected));
 }

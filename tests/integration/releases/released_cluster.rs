@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::backups::backup::stdout_of_success;
 use crate::clustering::cluster::all_nodes_up;
-use crate::protocols::prometheus_markers;
+use crate::protocols::{prometheus_markers, prometheus_read};
 use crate::support::points::{QUIET, execute};
 use crate::support::repository::{Repository, unpack_released};
 use crate::support::{Node, free_port, wait_until};
@@ -176,6 +176,14 @@ fn tokens_append_and_durable_subscriptions_wait_for_the_last_upgrade() {
         upgraded[0].client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6
     });
     check(create, "tmk_");
+}
+
+#[test]
+fn prometheus_is_served_as_before_until_the_last_upgrade() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (node_dirs, ports) = (unpack("992af534", dir.path()), [(); 3].map(|()| free_port()));
+    let upgraded = start_some(&node_dirs, ports, [0, 1]);
+    prometheus_read::check_before_the_last_upgrade(&upgraded[0].client(), "replicated");
 }
 
 #[test]

@@ -48,6 +48,12 @@ def exposition(pod: int, scrape: int) -> str:
         'mixed{b="1",z="1"} 5',
         'mixed{z="a b,c=d"} 6',
         'mixed{z="é"} 7',
+        # A series key can hold neither a trailing backslash nor a line break.
+        'mixed{z="C:"} 13',
+        r'mixed{z="C:\\"} 14',
+        r'mixed{z="\\"} 15',
+        r'mixed{z="a\nb"} 16',
+        r'mixed{z="a\\nb"} 17',
         # Uppercase names sort before `__name__`, so these metrics interleave.
         'gpu_load{UUID="a"} 8',
         'gpu_load{UUID="b"} 9',

@@ -20,8 +20,19 @@ use tidemark_query::samples::xor::{self, CHUNK_SAMPLES};
 use super::output::{Output, PART_BYTES};
 use super::sink::{Encoder, Failure, field_header, put_labels};
 
-/// The default of Prometheus's `chunked_read_limit`, less room for the start of the message.
-pub(super) const CLIENT_FRAME_BYTES_MAX: usize = 50_000_000 - 16;
+/// The default of Prometheus's `chunked_read_limit`.
+pub(super) const CLIENT_FRAME_BYTES_MAX: u64 = 50_000_000;
+
+/// The samples that surely fit in such a frame, with a megabyte left for the labels.
+const CLIENT_FRAME_SAMPLES: u64 = (CLIENT_FRAME_BYTES_MAX - 1_000_000) / xor::SAMPLE_BYTES_MAX;
+
+/// What to do if a series may exceed [`CLIENT_FRAME_BYTES_MAX`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LargeFrames {
+    /// Fail with [`Failure::LargeFrame`].
+    Refuse,
+    Send,
+}
 
 /// Field numbers: in the message, in `ChunkedSeries`, and in `Chunk`.
 const QUERY_INDEX: u32 = 2;
@@ -116,33 +127,29 @@ struct QueryState {
 
 pub(super) struct ChunkedResponse {
     pub output: Output,
-    /// See [`Failure::LargeFrame`].
-    frame_bytes_max: usize,
+    large_frames: LargeFrames,
     query_index: i64,
     query: QueryState,
     yield_budget: YieldBudget,
 }
 
 impl ChunkedResponse {
-    pub(super) fn new(output: Output, frame_bytes_max: usize) -> Self {
+    pub(super) fn new(output: Output, large_frames: LargeFrames) -> Self {
         let (query, yield_budget) = (QueryState::default(), YieldBudget::new());
-        Self { output, frame_bytes_max, query_index: 0, query, yield_budget }
+        Self { output, large_frames, query_index: 0, query, yield_budget }
     }
 
-    async fn end_series(&mut self) -> Result<(), Failure> {
+    async fn end_series(&mut self) -> Result<()> {
         let query = &mut self.query;
         let Some(labels) = query.labels.take() else { return Ok(()) };
         let series = query.builder.finish();
-        if series.length > self.frame_bytes_max && !self.output.has_sent() {
-            return Err(Failure::LargeFrame);
-        }
         if !query.is_unordered && query.held.is_empty() {
-            return Ok(self.write_frame(labels, series).await?);
+            return self.write_frame(labels, series).await;
         }
         let label_bytes = labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len());
         query.held_bytes += HELD_SERIES_BYTES + series.length + label_bytes.sum::<usize>();
         if query.held.insert(labels, series).is_some() {
-            return Err(out_of_order().into());
+            return Err(out_of_order());
         }
         Ok(())
     }
@@ -198,6 +205,10 @@ impl Encoder for ChunkedResponse {
 
     fn set_ordered(&mut self, is_ordered: bool) {
         self.query.is_unordered = !is_ordered;
+    }
+
+    fn series_samples_max(&self) -> Option<u64> {
+        (self.large_frames == LargeFrames::Refuse && !self.output.has_sent()).then_some(CLIENT_FRAME_SAMPLES)
     }
 
     async fn add(&mut self, labels: Labels, times: &[i64], values: &[f64]) -> Result<(), Failure> {

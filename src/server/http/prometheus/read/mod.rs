@@ -21,7 +21,7 @@ use tidemark_meta::Feature;
 use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_query::error::QueryError;
 
-use self::chunked::{CLIENT_FRAME_BYTES_MAX, ChunkedResponse};
+use self::chunked::{CLIENT_FRAME_BYTES_MAX, ChunkedResponse, LargeFrames};
 use self::output::Output;
 use self::request::{Form, ReadRequest, Target};
 use self::sampled::SampledResponse;
@@ -60,11 +60,14 @@ impl Http {
         if accepts_samples && (read.request.preferred == Form::Samples || !has_label_sets) {
             return self.read_sampled(&read).await.map_err(ApiError::from);
         }
-        let frame_bytes_max = if accepts_samples { CLIENT_FRAME_BYTES_MAX } else { usize::MAX };
-        let result = match self.read_chunked(&read, frame_bytes_max).await {
+        // With less memory, a series of that size fits in neither form.
+        let has_memory = !(1..CLIENT_FRAME_BYTES_MAX).contains(&self.executor.query_bytes_max());
+        let large_frames =
+            if accepts_samples && has_memory { LargeFrames::Refuse } else { LargeFrames::Send };
+        let result = match self.read_chunked(&read, large_frames).await {
             Err(Failure::LargeFrame) => match self.read_sampled(&read).await {
-                // The client may have raised its limit.
-                Err(failure) if failure.exceeds_memory() => self.read_chunked(&read, usize::MAX).await,
+                // The series may compress well, or the client may have raised its limit.
+                Err(failure) if failure.exceeds_memory() => self.read_chunked(&read, LargeFrames::Send).await,
                 result => result,
             },
             // Samples need no sorting, and their labels are compressed, so many short series take far less.
@@ -131,18 +134,17 @@ impl Http {
         Ok(reply)
     }
 
-    /// Returns the response once its first bytes are ready. Fails with [`Failure::LargeFrame`] if a series
-    /// exceeds `frame_bytes_max` before then.
+    /// Returns the response once its first bytes are ready.
     async fn read_chunked(
         self: &Rc<Self>,
         read: &Rc<Read>,
-        frame_bytes_max: usize,
+        large_frames: LargeFrames,
     ) -> Result<Reply, Failure> {
         let early_failure = Rc::new(Cell::new(None));
         let (http, read, failure_slot) = (Rc::clone(self), Rc::clone(read), Rc::clone(&early_failure));
         let query = |chunks, cancelled: flume::Receiver<()>| async move {
             let output = Output::new(chunks, http.cores.runtime().clone(), Rc::clone(&http.spills));
-            let mut response = ChunkedResponse::new(output, frame_bytes_max);
+            let mut response = ChunkedResponse::new(output, large_frames);
             let run = async {
                 http.run_queries(&read, &mut response).await?;
                 Ok(response.output.finish().await?)

@@ -19,8 +19,10 @@ use bytes::Bytes;
 use futures_lite::future::poll_once;
 use tidemark_memory::{QueryAccount, Reservation, ReservedBytes};
 use tidemark_query::error::Result;
+use tidemark_query::samples::UNCHECKED_BYTES_MAX;
 use tidemark_runtime::Runtime;
 
+use super::chunked::CLIENT_FRAME_BYTES_MAX;
 use crate::http::chunks::{ChunkSender, QUEUED_CHUNKS_MAX, ResponseChunk};
 use crate::http::spill::{SpillDirectory, SpillFile};
 
@@ -32,6 +34,10 @@ const PIECE_CAPACITY: usize = PIECE_BYTES + 2 * PART_BYTES;
 /// A query holds back 1/N of its memory limit, up to `HELD_BYTES_MAX`.
 const HELD_DIVISOR: u64 = 16;
 const HELD_BYTES_MAX: u64 = 4 << 20;
+
+// A query that has the memory for a large frame finds it before anything is sent.
+const _: () = assert!(UNCHECKED_BYTES_MAX <= HELD_BYTES_MAX);
+const _: () = assert!(UNCHECKED_BYTES_MAX <= CLIENT_FRAME_BYTES_MAX / HELD_DIVISOR);
 
 /// A client has paused if it takes no piece for this long.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -130,7 +136,8 @@ impl Output {
         self.queue.push_back(piece);
         let account = self.charge.account();
         if !self.is_committed {
-            if self.queue_bytes < HELD_BYTES_MAX.min(account.limit() / HELD_DIVISOR) {
+            let held_bytes = (self.queue.len() * PIECE_BYTES) as u64;
+            if held_bytes < HELD_BYTES_MAX.min(account.limit() / HELD_DIVISOR) {
                 return Ok(());
             }
             account.commit(STREAM_BYTES + SPILL_BYTES)?;
@@ -213,7 +220,11 @@ impl Output {
             let buffer_bytes = if self.queue.is_empty() { SENDING_BYTES } else { STREAM_BYTES };
             self.charge.shrink(self.charge.bytes().saturating_sub(self.unsent_bytes() + buffer_bytes));
             if !self.queue.is_empty() && !self.wait_unless_paused().await? {
-                self.try_spill().await;
+                // A query that ended within what it holds back has no charge for the file's buffer yet.
+                match self.charge.cover(self.unsent_bytes() + STREAM_BYTES) {
+                    Ok(()) => self.try_spill().await,
+                    Err(_) => self.chunks.complete().await?,
+                }
                 continue;
             }
             self.chunks.complete().await?;

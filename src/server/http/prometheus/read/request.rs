@@ -7,14 +7,11 @@ use std::sync::Arc;
 
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::label_set::METRIC_NAME;
 use tidemark_influxql::ast::*;
 use tidemark_influxql::{MemoryBudget, ResolvedStatement, check_size};
-use tidemark_line_protocol::points::stored_name;
-use tidemark_model::TimeRange;
+use tidemark_model::{TimeRange, label};
 use tidemark_query::samples::{Matcher, Selector, Values};
-use tidemark_query::tag_filter::regex_filter;
 
 use crate::error::ApiError;
 use crate::http::prometheus::message::{LabelMatcher, MatcherKind, Query, decode_error, take_field};
@@ -24,11 +21,15 @@ const QUERIES_MAX: usize = 1_000;
 
 /// The memory of a query, of a matcher and of one of a regex's alternatives, besides their text.
 const QUERY_BYTES: usize = 6 << 10;
-const MATCHER_BYTES: usize = 512;
-const ALTERNATIVE_BYTES: usize = 96;
+const MATCHER_BYTES: usize = 768;
+const ALTERNATIVE_BYTES: usize = 192;
 
-/// The statement has two copies of a text, and the selector has the original and the longer stored form.
-const TEXT_COPIES: usize = 6;
+/// The memory of the further filters for a value that is stored with edits.
+const EDITS_BYTES: usize = 256;
+
+/// The statement has two copies of a text. The selector has the original, a stored form of up to twice the
+/// length, and the edits.
+const TEXT_COPIES: usize = 8;
 
 /// Field numbers: in the request, and in a query.
 const QUERIES: u32 = 1;
@@ -177,7 +178,7 @@ impl Target<'_> {
         for matcher in &query.matchers {
             let kind = MatcherKind::try_from(matcher.kind)
                 .map_err(|_| ApiError::bad_request(format!("unknown match type {}", matcher.kind)))?;
-            add_matcher(&mut selector, matcher, kind, budget)?;
+            selector.add(matcher.name.as_bytes(), compile(matcher, kind, budget)?);
             // One name matcher determines the FROM clause. An exact name is preferred.
             match (kind, &name) {
                 _ if matcher.name.as_bytes() != METRIC_NAME => conditions.push(condition(matcher, kind)),
@@ -190,71 +191,39 @@ impl Target<'_> {
                 _ => {}
             }
         }
-        selector.tags.shrink_to_fit();
         let bound = |op, time| Expr::binary(op, Expr::var("time"), Expr::Time(time));
         conditions.extend([bound(BinaryOp::GreaterEqual, start), bound(BinaryOp::LessEqual, end)]);
         Ok((self.statement(name, conditions), Arc::new(selector)))
     }
 }
 
-/// Adds a matcher in the form in which remote write stores labels. A regex sees that form, unless it only
-/// lists values.
-fn add_matcher(
-    selector: &mut Selector,
+fn compile(
     matcher: &LabelMatcher,
     kind: MatcherKind,
     budget: &mut MemoryBudget,
-) -> Result<(), ApiError> {
-    let name = stored_name(matcher.name.as_bytes());
-    let is_negated = matches!(kind, MatcherKind::NotEqual | MatcherKind::NotMatches);
-    let stored_value = |value: &str| match stored_name(value.as_bytes()) {
-        // Only backslashes. Excluding that value must not exclude all series that lack the label.
-        stored if stored.is_empty() && is_negated => value.as_bytes().to_vec(),
-        stored => stored.into_owned(),
-    };
-    let regex =
-        matches!(kind, MatcherKind::Matches | MatcherKind::NotMatches).then(|| anchored(&matcher.value));
-    let values = match &regex {
-        None => Values::Listed(vec![stored_value(&matcher.value)]),
-        Some(regex) => {
-            let pattern = regex.compile_within(budget).map_err(|it| ApiError::bad_request(it.to_string()))?;
-            regex.literals().map_or(Values::Pattern(Box::new(pattern)), |literals| {
-                budget.charge(literals.len().saturating_mul(ALTERNATIVE_BYTES + name.len()));
-                let mut values = Vec::from_iter(literals.iter().map(|value| stored_value(value)));
+) -> Result<Matcher, ApiError> {
+    let edited_bytes =
+        |value: &[u8]| if label::is_storable(value) { 0 } else { EDITS_BYTES + matcher.name.len() };
+    let values = if matches!(kind, MatcherKind::Equal | MatcherKind::NotEqual) {
+        budget.charge(edited_bytes(matcher.value.as_bytes()));
+        Values::Listed(vec![matcher.value.clone().into_bytes()])
+    } else {
+        let regex = anchored(&matcher.value);
+        let pattern = regex.compile_within(budget).map_err(|it| ApiError::bad_request(it.to_string()))?;
+        match regex.literals() {
+            None => Values::Pattern(Box::new((regex, pattern))),
+            Some(literals) => {
+                let mut values = Vec::from_iter(literals.iter().map(|value| value.as_bytes().to_vec()));
+                let bytes = |value: &Vec<u8>| ALTERNATIVE_BYTES + matcher.name.len() + edited_bytes(value);
+                budget.charge(values.iter().map(bytes).sum());
                 values.sort_unstable();
                 values.dedup();
                 Values::Listed(values)
-            })
+            }
         }
     };
     check_budget(budget)?;
-    if kind == MatcherKind::Equal && *stored_name(matcher.value.as_bytes()) != *matcher.value.as_bytes() {
-        selector.original_values.insert(name.to_vec(), matcher.value.clone().into_bytes());
-    }
-    match (&*name, values, regex) {
-        (METRIC_NAME, values, regex) => {
-            if let (Values::Pattern(_), Some(regex), false) = (&values, regex, is_negated) {
-                selector.name_filter = Some(regex_filter(&regex, TagFilter::MEASUREMENT.to_vec(), false));
-            }
-            selector.name_matchers.push(Matcher { values, is_negated });
-        }
-        (TagFilter::MEASUREMENT, values, _) => {
-            selector.name_tag_matchers.push(Matcher { values, is_negated })
-        }
-        (name, Values::Listed(values), _) if is_negated => {
-            let differs = |value| TagFilter::NotEqual { name: name.to_vec(), value };
-            selector.tags.extend(values.into_iter().map(differs));
-        }
-        (name, Values::Listed(values), _) => {
-            let equals = |value| TagFilter::Equal { name: name.to_vec(), value };
-            let mut any = Vec::from_iter(values.into_iter().map(equals));
-            selector.tags.push(if any.len() == 1 { any.remove(0) } else { TagFilter::Or(any) });
-        }
-        (name, Values::Pattern(_), regex) => {
-            selector.tags.extend(regex.map(|regex| regex_filter(&regex, name.to_vec(), is_negated)));
-        }
-    }
-    Ok(())
+    Ok(Matcher { values, is_negated: matches!(kind, MatcherKind::NotEqual | MatcherKind::NotMatches) })
 }
 
 fn condition(matcher: &LabelMatcher, kind: MatcherKind) -> Expr {
@@ -294,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn matchers_become_filters_on_stored_tags() -> Result<(), ApiError> {
+    fn matchers_become_conditions_of_the_listed_statement() -> Result<(), ApiError> {
         let (text, selector) = translate(&[
             (MatcherKind::Equal, "__name__", "up"),
             (MatcherKind::NotEqual, "job", "x"),
@@ -306,16 +275,6 @@ mod tests {
              time >= '1970-01-01T00:00:01Z' AND time <= '1970-01-01T00:00:02Z' GROUP BY *"
         );
         assert_eq!(selector.time, TimeRange::new(1_000_000_000, 2_001_000_000));
-        let equal = |value: &str| TagFilter::Equal { name: "a".into(), value: value.into() };
-        let differs = |value: &str| TagFilter::NotEqual { name: "a".into(), value: value.into() };
-        for (kind, value, expected) in [
-            (MatcherKind::Equal, "x\ny\\", equal("x\\ny")),
-            (MatcherKind::Matches, r"C:\\|D:", TagFilter::Or(vec![equal("C:"), equal("D:")])),
-            (MatcherKind::NotEqual, "C:\\", differs("C:")),
-            (MatcherKind::NotEqual, "\\", differs("\\")),
-        ] {
-            assert_eq!(translate(&[(kind, "a", value)])?.1.tags, [expected]);
-        }
         assert!(translate(&[(MatcherKind::Matches, "a", "(")]).is_err());
         Ok(())
     }

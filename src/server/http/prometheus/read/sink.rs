@@ -32,7 +32,7 @@ pub(super) fn put_labels(labels: &Labels, out: &mut Vec<u8>) {
 pub(super) enum Failure {
     Query(QueryError),
     Refused(ApiError),
-    /// A series is too large for the client's frames, and nothing has been sent.
+    /// A series may be too large for the client's frames, and nothing has been sent.
     LargeFrame,
 }
 
@@ -59,7 +59,7 @@ impl From<Failure> for ApiError {
     }
 }
 
-/// Builds a response from the queries of a request. The first three methods are those of [`ResultSink`], and
+/// Builds a response from the queries of a request. The first four methods are those of [`ResultSink`], and
 /// concern only the current query.
 pub(super) trait Encoder {
     fn attach(&mut self, charge: Reservation<QueryAccount>);
@@ -67,6 +67,10 @@ pub(super) trait Encoder {
     fn rewind(&mut self) -> bool;
 
     fn set_ordered(&mut self, is_ordered: bool);
+
+    fn series_samples_max(&self) -> Option<u64> {
+        None
+    }
 
     /// Adds at least one sample. They continue the last series if it has the same labels.
     async fn add(&mut self, labels: Labels, times: &[i64], values: &[f64]) -> Result<(), Failure>;
@@ -116,6 +120,14 @@ impl<E: Encoder> ResultSink for ReadSink<'_, E> {
 
     fn set_ordered(&mut self, is_ordered: bool) {
         self.encoder.set_ordered(is_ordered);
+    }
+
+    fn series_samples_max(&self) -> Option<u64> {
+        self.encoder.series_samples_max()
+    }
+
+    fn refuse_long_series(&mut self) -> QueryError {
+        self.fail(Failure::LargeFrame)
     }
 
     fn series(&mut self, chunk: Series) -> Sending<'_> {
