@@ -230,7 +230,7 @@ impl<D: DataSource> Read<'_, D> {
     ) -> Result<()> {
         // The labels are `None` if the selector rejects them.
         let mut held: Option<(ScanGroup, Option<Labels>, Samples)> = None;
-        let matchers = self.selector.remaining_matchers(schema);
+        let matchers = self.selector.remaining_tests(schema, self.context).await?;
         while let Some(chunk) = scan.next(None).await? {
             let rows = chunk.times.len() as u64;
             self.check_lengths_in_time(&chunk, sink).await?;

@@ -10,8 +10,11 @@ use tidemark_engine::scan::label_set::{Labels, METRIC_NAME, edited_label};
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_influxql::ast::Regex;
 use tidemark_influxql::regex::Pattern;
+use tidemark_memory::Reservation;
 use tidemark_model::{TimeRange, label};
 
+use crate::context::QueryContext;
+use crate::error::{QueryError, Result};
 use crate::tag_filter::{regex_filter, value_filter};
 
 /// Estimated cost of testing a value against a matcher, in nanoseconds.
@@ -54,7 +57,7 @@ impl Matcher {
 }
 
 #[derive(Debug)]
-pub(super) struct LabelMatcher {
+struct LabelMatcher {
     name: Vec<u8>,
     matcher: Matcher,
     /// The matcher applied to the stored tag. `None` for `_name`, which in a filter is the measurement.
@@ -81,10 +84,38 @@ impl LabelMatcher {
     fn may_miss_edited(&self) -> bool {
         self.matcher.is_negated || matches!(self.matcher.values, Values::Pattern(_))
     }
+}
+
+/// A matcher that the coordinator tests on the series of one measurement.
+pub(super) struct LabelTest<'a> {
+    of: &'a LabelMatcher,
+    /// In Prometheus, `.` also matches a line break. Stored tags have none, so only edited values need that
+    /// flag, which would keep long lists from being compiled compactly.
+    multiline: Option<(Pattern, Reservation<QueryContext>)>,
+}
+
+impl<'a> LabelTest<'a> {
+    fn new(of: &'a LabelMatcher, is_edited: bool, context: &QueryContext) -> Result<Self> {
+        let multiline = match &of.matcher.values {
+            Values::Pattern(pattern) if is_edited && pattern.0.pattern.contains('.') => {
+                let regex = Regex { pattern: format!("(?s){}", pattern.0.pattern) };
+                let compiled = regex.compile().map_err(|error| QueryError::statement(error.to_string()))?;
+                let mut memory = Reservation::new(context);
+                memory.grow(compiled.memory_bytes() as u64)?;
+                Some((compiled, memory))
+            }
+            _ => None,
+        };
+        Ok(Self { of, multiline })
+    }
 
     pub(super) fn matches(&self, labels: &Labels) -> bool {
-        let found = labels.binary_search_by(|(name, _)| name.cmp(&self.name));
-        self.matcher.matches(found.map_or(&[], |at| &labels[at].1))
+        let found = labels.binary_search_by(|(name, _)| name.cmp(&self.of.name));
+        let value = found.map_or(&[][..], |at| &labels[at].1);
+        match &self.multiline {
+            Some((pattern, _)) => pattern.is_match(value) != self.of.matcher.is_negated,
+            None => self.of.matcher.matches(value),
+        }
     }
 }
 
@@ -150,9 +181,19 @@ impl Selector {
     }
 
     /// Returns the matchers that a series can fail although it passed the [filters](Self::scan_filters).
-    pub(super) fn remaining_matchers(&self, schema: &MeasurementSchema) -> Vec<&LabelMatcher> {
-        let edited = edited_labels(schema);
-        let remains = |it: &&LabelMatcher| it.filter.is_none() || edited.contains(it.name.as_slice());
-        self.label_matchers.iter().filter(remains).collect()
+    pub(super) async fn remaining_tests(
+        &self,
+        schema: &MeasurementSchema,
+        context: &QueryContext,
+    ) -> Result<Vec<LabelTest<'_>>> {
+        let (edited, mut tests) = (edited_labels(schema), Vec::new());
+        for matcher in &self.label_matchers {
+            let is_edited = edited.contains(matcher.name.as_slice());
+            if is_edited || matcher.filter.is_none() {
+                tests.push(LabelTest::new(matcher, is_edited, context)?);
+                context.yield_if_due().await?;
+            }
+        }
+        Ok(tests)
     }
 }

@@ -361,9 +361,9 @@ fn every_label_value_comes_back_and_is_matched_exactly() {
         check_matcher(NOT_EQUAL, value, &|other| other != value);
     }
     check_matcher(MATCHES, r"n\\|\\|\n", &|value| ["n\\", "\\", "\n"].contains(&value));
-    check_matcher(MATCHES, r"(?s).*\\", &|value| value.ends_with('\\'));
+    check_matcher(MATCHES, r".*\\", &|value| value.ends_with('\\'));
     check_matcher(MATCHES, r"\\n?,?", &|value| ["\\", "\\n", "\\,", "\\n,"].contains(&value));
-    check_matcher(NOT_MATCHES, r"(?s).*n", &|value| !value.ends_with('n'));
+    check_matcher(NOT_MATCHES, ".*n", &|value| !value.ends_with('n'));
     check_matcher(NOT_MATCHES, "n|,", &|value| !["n", ","].contains(&value));
 }
 

@@ -71,6 +71,16 @@ STATEMENTS = (
 Sample = tuple[list[tuple[str, str]], float, str]
 
 
+def stored_tags(name: str, text: str) -> str:
+    """Returns the tags that the manual describes for a label, as line protocol."""
+    edited = {
+        "C:\\": f"{name}=C:,__tidemark_{name}=b",
+        "\\": f"__tidemark_{name}=b",
+        "a\nb": f"{name}=a\\nb,__tidemark_{name}=n",
+    }
+    return edited.get(text) or name + "=" + re.sub("([ ,=])", r"\\\1", text)
+
+
 def samples(result: list[Json]) -> list[Sample]:
     """Keeps duplicates, which a wrong order of series causes."""
     return sorted((sorted(it["metric"].items()), at, value) for it in result for at, value in it["values"])
@@ -117,7 +127,7 @@ class Answers:
         lines = []
         for labels, at, value in self._expected[EVERYTHING]:
             if math.isfinite(float(value)):
-                tags = ",".join(name + "=" + re.sub("([ ,=])", r"\\\1", text) for name, text in labels)
+                tags = ",".join(stored_tags(name, text) for name, text in labels)
                 lines.append(f"{dict(labels)['__name__']},{tags} value={float(value)!r} {round(at * 1000)}\n")
         return "".join(lines)
 
