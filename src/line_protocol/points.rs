@@ -158,16 +158,22 @@ impl Points {
     /// have to change.
     pub fn exact_series(&mut self, metric: &[u8], labels: &[(&[u8], &[u8])]) -> Series {
         let mut names = labels.iter().map(|(name, _)| *name).chain([metric]);
-        if let Some(name) = names.find(|name| !label::is_storable(name)) {
+        let unstorable = names.find(|name| !label::is_storable(name));
+        let unstorable = unstorable.map(|name| (name, "has a line break or ends with a backslash"));
+        let reserved = labels.iter().find(|(name, _)| name.starts_with(label::EDITS_PREFIX));
+        if let Some((name, problem)) = unstorable.or(reserved.map(|(name, _)| (*name, "is reserved"))) {
             let name = String::from_utf8_lossy(&name[..name.len().min(QUOTED_NAME_BYTES_MAX)]);
-            let reason = format!("the name {name:?} has a line break or ends with a backslash: relabel it");
+            let reason = format!("the name {name:?} {problem}: relabel it");
             let key = series_key::escape_measurement(&label::stored_form(metric));
             return Series(Err(self.add_rejection(reason, key)));
         }
-        let edited = labels.iter().filter(|(_, value)| !label::is_storable(value));
+        let edited = labels.iter().filter(|(name, value)| !name.is_empty() && !label::is_storable(value));
         let edits = Vec::from_iter(edited.map(|(name, value)| (label::edits_key(name), label::edits(value))));
         let edits = edits.iter().map(|(key, edits)| (key.as_slice(), edits.as_slice()));
-        self.series(metric, labels.iter().copied().chain(edits))
+        let series = self.series(metric, labels.iter().copied().chain(edits));
+        // Nothing is lost, so there is nothing to log.
+        self.trimmed_name = None;
+        series
     }
 
     /// Registers a series whose key is known to be canonical and valid.

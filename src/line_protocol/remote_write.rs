@@ -13,6 +13,7 @@
 //!
 //! The labels are sorted by name, include a metric name, and have nothing empty and nothing to escape.
 
+use tidemark_model::label::EDITS_PREFIX;
 use tidemark_model::varint::{take_prefixed, take_varint};
 
 use super::{KEY_BYTES_MAX, Points};
@@ -192,10 +193,13 @@ impl<'k, 'm> KeyBuilder<'k, 'm> {
         Self { buffer, end: METRIC_BYTES_MAX, tags: 0, previous_name: b"", metric: None }
     }
 
-    /// Appends a label, which must fit and have a value. Fails if its name is out of order, empty or `time`.
+    /// Appends a label, which must fit and have a value. Fails if its name is out of order or not allowed.
     #[inline(always)]
     fn push(&mut self, name: &Text<'m>, value: &Text<'m>) -> Option<()> {
-        if !is_before(self.previous_name, name.bytes()) || name.bytes() == b"time" {
+        if !is_before(self.previous_name, name.bytes())
+            || name.bytes() == b"time"
+            || name.bytes().starts_with(EDITS_PREFIX)
+        {
             return None;
         }
         if name.bytes() == METRIC_NAME_LABEL.as_bytes() {

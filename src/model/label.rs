@@ -1,8 +1,9 @@
 //! Stores any Prometheus label value in a series key, which cannot hold a line break or a trailing backslash.
 //!
 //! The tag has the value's [stored form](stored_form). If that differs, a second tag has the *edits* that
-//! [`restore`] the value: a letter for each `\n` up to the last line break, `n` for a line break and `-` for
-//! those two characters, and then `b` for each trailing backslash.
+//! [`restore`] the value: if it has a line break, a letter for each `\n`, `n` for a line break and `-` for
+//! those two characters, of which the last also stands for all the rest; then `b` for each trailing
+//! backslash.
 //!
 //! ```text
 //! path="C:\"             path=C:,__tidemark_path=b
@@ -42,27 +43,34 @@ pub fn stored_form(text: &[u8]) -> Cow<'_, [u8]> {
 /// Returns the edits that turn the stored form back into `value`. They are empty if it is storable.
 pub fn edits(value: &[u8]) -> Vec<u8> {
     let trimmed = without_trailing_backslashes(value);
-    let end = trimmed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
     let letter = |at: usize| match &trimmed[at..] {
         [b'\n', ..] => Some(b'n'),
         [b'\\', b'n', ..] => Some(b'-'),
         _ => None,
     };
-    (0..end).filter_map(letter).chain(value[trimmed.len()..].iter().map(|_| b'b')).collect()
+    let mut edits = Vec::from_iter((0..trimmed.len()).filter_map(letter));
+    while matches!(edits[..], [.., previous, last] if previous == last) || edits == b"-" {
+        edits.pop();
+    }
+    edits.resize(edits.len() + value.len() - trimmed.len(), b'b');
+    edits
 }
 
-/// Applies `edits` to a stored form. Line protocol can write any edits, so those that do not fit are ignored.
-pub fn restore(mut stored: &[u8], edits: &[u8]) -> Vec<u8> {
-    let mut value = Vec::with_capacity(stored.len() + edits.len());
-    for &letter in edits.iter().filter(|letter| b"n-".contains(letter)) {
-        let Some(at) = stored.windows(2).position(|pair| pair == b"\\n") else { break };
-        value.extend_from_slice(&stored[..at]);
+/// Returns the value that has this stored form and these edits. Line protocol can write any tags, so there may
+/// be none.
+pub fn restore(stored: &[u8], stored_edits: &[u8]) -> Option<Vec<u8>> {
+    let (mut value, mut rest) = (Vec::with_capacity(stored.len() + stored_edits.len()), stored);
+    let (letters, backslashes) =
+        stored_edits.split_at(stored_edits.partition_point(|letter| *letter != b'b'));
+    for &letter in letters.iter().chain(letters.last().into_iter().cycle()) {
+        let Some(at) = rest.windows(2).position(|pair| pair == b"\\n") else { break };
+        value.extend_from_slice(&rest[..at]);
         value.extend_from_slice(if letter == b'n' { b"\n" } else { b"\\n" });
-        stored = &stored[at + 2..];
+        rest = &rest[at + 2..];
     }
-    value.extend_from_slice(stored);
-    value.extend(edits.iter().filter(|letter| **letter == b'b').map(|_| b'\\'));
-    value
+    value.extend_from_slice(rest);
+    value.resize(value.len() + backslashes.len(), b'\\');
+    (edits(&value) == stored_edits && *stored_form(&value) == *stored).then_some(value)
 }
 
 #[cfg(test)]
@@ -73,7 +81,8 @@ mod tests {
     fn edits_have_their_documented_form() {
         for (value, stored, expected) in [
             ("C:\\", "C:", "b"),
-            ("C:\\new\nx\\n", "C:\\new\\nx\\n", "-n"),
+            ("C:\\new\nx\\n", "C:\\new\\nx\\n", "-n-"),
+            ("\n\n\n\\", "\\n\\n\\n", "nb"),
             ("\\\\", "", "bb"),
             ("\\n", "\\n", ""),
         ] {
@@ -89,13 +98,15 @@ mod tests {
                 let value = Vec::from_iter((0..length).map(|at| b"\\\nnb"[digits >> (2 * at) & 3]));
                 let (stored, edits) = (stored_form(&value), edits(&value));
                 assert!(is_storable(&stored) && edits.is_empty() == is_storable(&value), "{value:?}");
-                assert_eq!(restore(&stored, &edits), value);
+                assert_eq!(restore(&stored, &edits), Some(value));
             }
         }
     }
 
     #[test]
-    fn edits_that_do_not_fit_are_ignored() {
-        assert_eq!(restore(b"a\\nb", b"?nn-"), b"a\nb");
+    fn edits_that_do_not_fit_restore_nothing() {
+        for edits in ["?", "-", "nn", "n-", "bn", "web"] {
+            assert_eq!(restore(b"a\\nb", edits.as_bytes()), None, "{edits}");
+        }
     }
 }

@@ -49,21 +49,25 @@ pub fn encode<'a>(measurement: Cow<'a, [u8]>, tags: impl Iterator<Item = Label<'
     }
 }
 
-/// Returns the label whose edits a tag holds. A metric name has none.
+/// Returns the label whose edits a tag may hold. A metric name has none, nor have other edits.
 pub fn edited_label(tag_key: &[u8]) -> Option<&[u8]> {
-    tag_key.strip_prefix(label::EDITS_PREFIX).filter(|name| !name.is_empty() && *name != METRIC_NAME)
+    let name = tag_key.strip_prefix(label::EDITS_PREFIX)?;
+    (!name.is_empty() && name != METRIC_NAME && !name.starts_with(label::EDITS_PREFIX)).then_some(name)
 }
 
-/// Applies and removes the edits among sorted labels.
+/// Applies and removes the edits among sorted labels. Those that do not fit stay as labels.
 #[cold]
 fn apply_edits(labels: &mut SmallVec<[Label<'_>; 16]>) {
-    let (edits, others): (Vec<_>, Vec<_>) = labels.drain(..).partition(|it| edited_label(&it.0).is_some());
-    let mut values = BTreeMap::from_iter(others);
-    for (key, edits) in &edits {
-        let value = values.entry(edited_label(key).unwrap_or_default().to_vec().into()).or_default();
-        *value = label::restore(value, edits).into();
+    let mut values = BTreeMap::from_iter(labels.iter().cloned());
+    for (key, edits) in labels.drain(..) {
+        if let Some(name) = edited_label(&key)
+            && let Some(value) = label::restore(values.get(name).map_or(&[], |it| it), &edits)
+        {
+            values.insert(name.to_vec().into(), value.into());
+            values.remove(&*key);
+        }
     }
-    labels.extend(values.into_iter().filter(|(_, value)| !value.is_empty()));
+    labels.extend(values);
 }
 
 /// Replaces `out` with the label set of a canonical series key.
@@ -95,10 +99,11 @@ mod tests {
 
     #[test]
     fn label_sets_sort_as_in_prometheus() {
-        let cases: [(&[u8], &str); 9] = [
+        let cases: [(&[u8], &str); 10] = [
             (b"z,__tidemark_Dir=b", "Dir=\\ __name__=z"),
             (b"z,Host=a", "Host=a __name__=z"),
             (b"m", "__name__=m"),
+            (b"m,__tidemark_A=web", "__name__=m __tidemark_A=web"),
             (b"m,__name__=other,a=1", "__name__=m a=1"),
             (b"m,a=1,b=1", "__name__=m a=1 b=1"),
             (b"m,a=1\\ 1", "__name__=m a=1 1"),

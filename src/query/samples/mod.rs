@@ -6,6 +6,7 @@
 //! - The cores sort each measurement by [`label_set`], and measurements are read in the order of their names.
 //! - A series with a label that sorts before `__name__`, such as `UUID`, precedes all that have none. Such
 //!   series are read first, and are unordered if they come from several measurements.
+//! - If such a label has edits, or a name is not UTF-8, all series of several measurements are unordered.
 //! - Below feature level 6, the cores group by tag keys, and all series are unordered.
 
 mod lengths;
@@ -71,7 +72,7 @@ pub async fn read_samples<D: DataSource>(
         sink.message("warning", &text).await?;
     }
     let all = |part| schemas.iter().map(move |schema| (schema, part));
-    if !selector.has_label_sets || schemas.iter().any(|it| str::from_utf8(&it.measurement).is_err()) {
+    if !selector.has_label_sets || schemas.len() > 1 && !schemas.iter().all(has_evident_order) {
         sink.set_ordered(false);
         return read.send(&Vec::from_iter(all(Part::Whole)), sink).await;
     }
@@ -107,11 +108,19 @@ impl Part {
     }
 }
 
-/// Returns the tag keys of the labels that sort before `__name__`.
+/// Returns the tag keys that sort before `__name__`.
 fn early_keys(schema: &MeasurementSchema) -> impl Iterator<Item = &Vec<u8>> {
-    schema.tag_keys.iter().filter(|key| {
-        String::from_utf8_lossy(label_set::edited_label(key).unwrap_or(key)).as_bytes() < METRIC_NAME
-    })
+    schema.tag_keys.iter().filter(|key| is_early(key))
+}
+
+fn is_early(label: &[u8]) -> bool {
+    String::from_utf8_lossy(label).as_bytes() < METRIC_NAME
+}
+
+/// Returns whether the stored name and tag keys show where the series go among those of other measurements.
+fn has_evident_order(schema: &MeasurementSchema) -> bool {
+    str::from_utf8(&schema.measurement).is_ok()
+        && !schema.tag_keys.iter().filter_map(|key| label_set::edited_label(key)).any(is_early)
 }
 
 /// Returns the dimensions for nodes that cannot group by label set.

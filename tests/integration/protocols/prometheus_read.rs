@@ -380,14 +380,33 @@ fn label_with_the_name_of_the_measurement_filter_is_matched() {
 
 #[test]
 fn name_that_cannot_be_stored_is_refused_alone() {
-    let labels: [&[_]; 3] =
-        [&[("__name__", "m")], &[("__name__", "m\\")], &[("__name__", "m"), ("a\nb", "1")]];
+    let labels: [&[_]; 4] = [
+        &[("__name__", "m")],
+        &[("__name__", "m\\")],
+        &[("__name__", "m"), ("a\nb", "1")],
+        &[("__name__", "m"), ("__tidemark_a", "b")],
+    ];
     let all = labels.map(|labels| series(labels, [(1, 1.0)]));
     let (_node, client) = start("", &[]);
     let body = compressed(&SeriesList { series: all.to_vec() });
     let reply = client.request("POST", "/api/v1/prom/write?db=prom", &[], &body);
-    assert!(reply.status == 400 && reply.body.contains("backslash: relabel it dropped=2"), "{reply:?}");
+    assert!(reply.status == 400 && reply.body.contains("backslash: relabel it dropped=3"), "{reply:?}");
     check(&client, &[query(&[]), query(&[(EQUAL, "__name__", "m\\")])], &[&all[..1], &[]]);
+}
+
+#[test]
+fn edits_from_line_protocol_apply_only_if_they_fit() {
+    let (_node, client) = start("", &[]);
+    let lines = "a value=1 0\nb,__tidemark_Zone=x value=1 0\nb,__tidemark_Zone=b value=1 0\nc value=1 0";
+    assert_eq!(client.write("db=prom", lines).status, 204);
+    let labels: [&[_]; 4] = [
+        &[("Zone", "\\"), ("__name__", "b")],
+        &[("__name__", "a")],
+        &[("__name__", "b"), ("__tidemark_Zone", "x")],
+        &[("__name__", "c")],
+    ];
+    let all = labels.map(|labels| series(labels, [(0, 1.0)]));
+    assert_eq!(finish_read(begin_read(&client)), Some(all.to_vec()));
 }
 
 #[test]

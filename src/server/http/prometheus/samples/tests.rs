@@ -249,7 +249,8 @@ fn index_of_the_symbols_is_charged() {
 }
 
 fn any_series() -> impl Strategy<Value = Series> {
-    let name = prop_oneof![20 => "[a-dA_]{1,3}", 1 => "time|__name__|", 1 => "[a,= \\\\\n\x7fé]{1,2}"];
+    let name =
+        prop_oneof![20 => "[a-dA_]{1,3}", 1 => "time|__name__|__tidemark_a|", 1 => "[a,= \\\\\n\x7fé]{1,2}"];
     let value = || {
         prop_oneof![
             40 => "[!-+a-c/.]{1,40}",
