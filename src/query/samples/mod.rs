@@ -33,7 +33,7 @@ pub use self::rows::columns;
 use self::selector::MATCH_NS;
 pub use self::selector::{Matcher, Selector, Values};
 use crate::context::QueryContext;
-use crate::error::{Result, bail};
+use crate::error::{QueryError, Result, bail};
 use crate::exec::merge::MergedScan;
 use crate::exec::read_ahead::{ReadAhead, StepSource};
 use crate::exec::series_limit::check_series_count;
@@ -197,7 +197,7 @@ impl<D: DataSource> Read<'_, D> {
             shards: Vec::new(),
             measurements: Some(vec![schema.measurement.clone()]),
             time,
-            series: part.filter(schema, self.selector.stored_filters()),
+            series: part.filter(schema, self.selector.unedited_filters(schema)),
             kind: storage.value_series_kind(),
             limit: 0,
             budget_bytes: limits.budget_bytes,
@@ -240,6 +240,7 @@ impl<D: DataSource> Read<'_, D> {
         // The labels are `None` if the selector rejects them.
         let mut held: Option<(ScanGroup, Option<Labels>, Samples)> = None;
         let matchers = self.selector.remaining_tests(schema, self.context).await?;
+        let mut allowed_series = self.tested_series_max(!matchers.is_empty());
         while let Some(chunk) = scan.next(None).await? {
             let rows = chunk.times.len() as u64;
             self.check_lengths_in_time(&chunk, sink).await?;
@@ -255,7 +256,12 @@ impl<D: DataSource> Read<'_, D> {
                         previous.send(labels, sink).await?;
                     }
                     let labels = self.labels(schema, &chunk.group);
-                    matchers.iter().all(|matcher| matcher.matches(&labels)).then_some(labels)
+                    let is_match = matchers.iter().all(|matcher| matcher.matches(&labels));
+                    let counts = is_match && samples.value_rows > 0;
+                    let max = self.context.limits().series_max;
+                    let too_many = QueryError::TooManySeries { requested: max.saturating_add(1), max };
+                    allowed_series = allowed_series.checked_sub(counts.into()).ok_or(too_many)?;
+                    is_match.then_some(labels)
                 }
             };
             if labels.is_some() {
@@ -271,6 +277,17 @@ impl<D: DataSource> Read<'_, D> {
         match held {
             Some((_, labels, last)) => last.send(labels, sink).await,
             None => Ok(()),
+        }
+    }
+
+    /// Returns how many series a scan may yield. The check before it cannot count those that the coordinator
+    /// tests, so they get the sum of the limits of all shard groups.
+    fn tested_series_max(&self, has_tests: bool) -> u64 {
+        match self.context.limits().series_max {
+            max @ 1.. if has_tests => {
+                max.saturating_mul(self.source.group_ranges(&self.policy, self.selector.time).len() as u64)
+            }
+            _ => u64::MAX,
         }
     }
 

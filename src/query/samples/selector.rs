@@ -162,9 +162,17 @@ impl Selector {
         Some(names.filter(|name| !name.is_empty() && label::is_storable(name)).cloned().collect())
     }
 
-    /// Returns the filters for the series whose stored tags match. `max-select-series` counts those.
-    pub(super) fn stored_filters(&self) -> Vec<TagFilter> {
-        self.label_matchers.iter().filter_map(|matcher| matcher.filter.clone()).collect()
+    /// Returns filters that pass the matching series of a measurement, except those for which edits decide.
+    pub(super) fn unedited_filters(&self, schema: &MeasurementSchema) -> Vec<TagFilter> {
+        let edited = edited_labels(schema);
+        let filters = self.label_matchers.iter().flat_map(|matcher| {
+            let is_edited = edited.contains(matcher.name.as_slice());
+            [
+                matcher.filter.clone(),
+                is_edited.then(|| value_filter("", label::edits_key(&matcher.name), false)),
+            ]
+        });
+        filters.flatten().collect()
     }
 
     /// Returns filters that all matching series of a measurement pass.

@@ -410,6 +410,17 @@ fn edits_from_line_protocol_apply_only_if_they_fit() {
 }
 
 #[test]
+fn series_limit_counts_by_the_original_labels() {
+    let all = ["C:\\", "D:\\", "ok"].map(|path| series(&[("__name__", "m"), ("path", path)], [(1, 1.0)]));
+    let (_node, client) = start("[coordinator]\nmax-select-series = 1\n", &all);
+    check(&client, &[query(&[(NOT_MATCHES, "path", r".*\\")])], &[&all[2..]]);
+    let queries = vec![query(&[(MATCHES, "path", r".*\\")])];
+    let body = compressed(&ReadRequest { queries, accepted: vec![CHUNKS] });
+    let reply = client.request("POST", "/api/v1/prom/read?db=prom", &[], &body);
+    assert!(reply.status == 400 && reply.body.contains("max-select-series"), "{reply:?}");
+}
+
+#[test]
 fn markers_count_toward_no_query_limit() {
     let all = [("1", f64::NAN), ("2", 1.0), ("3", f64::INFINITY)];
     let all = all.map(|(id, value)| series(&[("__name__", "m"), ("id", id)], [(1, value)]));
