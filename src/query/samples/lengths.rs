@@ -22,6 +22,9 @@ pub const UNCHECKED_BYTES_MAX: u64 = 3_000_000;
 const LABEL_EXPANSION: u64 = 2;
 const FRAME_BYTES: u64 = 128;
 
+/// The tags in which Telegraf and Prometheus name the source of a series.
+const SENDER_TAGS: [&str; 2] = ["host", "instance"];
+
 /// An upper bound for the size of the output so far. It exceeds [`UNCHECKED_BYTES_MAX`] after the check.
 pub(super) type UncheckedOutput = Cell<u64>;
 
@@ -57,12 +60,15 @@ impl<D: DataSource> Read<'_, D> {
         };
         let mut ahead = ReadAhead::new(self.source, self.context, self.schemas.len());
         for index in 0..self.schemas.len() {
-            // Most measurements have too few samples in total, which is cheaper to find.
+            // Coarser groups are cheaper to count, and usually have too few samples already.
             let totals = ahead.take(index, |at, storage| {
                 let request = ScanRequest { dimensions: Vec::new(), ..counting(at) };
                 Box::pin(async move { storage.scan(&self.policy, &request).await })
             });
+            let by_sender =
+                || ScanRequest { dimensions: SENDER_TAGS.map(Vec::from).into(), ..counting(index) };
             if self.has_count_over(totals.await?, max).await?
+                && self.has_count_over(self.source.scan(&self.policy, &by_sender()).await?, max).await?
                 && self.has_count_over(self.source.scan(&self.policy, &counting(index)).await?, max).await?
             {
                 return Ok(true);
