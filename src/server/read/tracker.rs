@@ -93,22 +93,6 @@ impl Tracker {
         }))
     }
 
-    /// Fails if the concurrency limit is reached.
-    pub(crate) fn check_slot(&self, class: AdmissionClass) -> Result<()> {
-        let (running, max) = (self.0.counts.sum(), self.0.queries_max);
-        let slots = match class {
-            AdmissionClass::Normal => max,
-            AdmissionClass::Administrator => max + ADMIN_RESERVED_SLOTS,
-            AdmissionClass::Exempt => u64::MAX,
-        };
-        if max > 0 && running >= slots {
-            return Err(QueryError::statement(format!(
-                "max-concurrent-queries limit exceeded({running}, {max})"
-            )));
-        }
-        Ok(())
-    }
-
     /// Registers a query. Fails if the concurrency limit is reached.
     pub(crate) fn begin(
         &self,
@@ -119,7 +103,16 @@ impl Tracker {
         class: AdmissionClass,
     ) -> Result<QueryGuard> {
         let inner = &self.0;
-        self.check_slot(class)?;
+        let running = inner.counts.sum();
+        let slots = match class {
+            AdmissionClass::Normal => inner.queries_max,
+            AdmissionClass::Administrator => inner.queries_max + ADMIN_RESERVED_SLOTS,
+            AdmissionClass::Exempt => u64::MAX,
+        };
+        if inner.queries_max > 0 && running >= slots {
+            let text = format!("max-concurrent-queries limit exceeded({running}, {})", inner.queries_max);
+            return Err(QueryError::statement(text));
+        }
         let id = inner.next_id.get();
         inner.next_id.set(id + inner.id_step);
         let query =

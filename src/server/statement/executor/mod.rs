@@ -42,7 +42,7 @@ use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
 use crate::read::FanOut;
 use crate::read::remote::Peers;
-use crate::read::tracker::{AdmissionClass, Tracker};
+use crate::read::tracker::{AdmissionClass, QueryGuard, Tracker};
 use crate::write::{WriteBackend, Writer};
 use audit::StatementAudit;
 use job::Job;
@@ -264,16 +264,28 @@ impl Executor {
         }
     }
 
-    /// Waits a while for the concurrency limit. Prometheus sends its next selector while the last still
-    /// streams, so one expression would otherwise need a slot for each.
-    async fn wait_for_slot(&self, class: AdmissionClass) {
+    /// Registers a statement, and returns when. A remote read waits a while for the concurrency limit, because
+    /// Prometheus sends its next selector while the last still streams.
+    async fn track(
+        &self,
+        request: &RequestContext,
+        query: &QueryContext,
+        class: AdmissionClass,
+    ) -> Result<(QueryGuard, u64)> {
         let runtime = self.0.cores.runtime();
-        let slot = async {
-            while self.0.tracker.check_slot(class).is_err() {
-                runtime.sleep(SLOT_POLL_INTERVAL).await;
+        let wait_max = self.0.timeout.unwrap_or(SLOT_WAIT_MAX).min(SLOT_WAIT_MAX);
+        loop {
+            let (client, now_ns) = (request.client.clone(), runtime.monotonic_ns());
+            let may_wait = || {
+                request.remote_read.is_some()
+                    && request.received_ns.is_some()
+                    && !time_left(wait_max, request.received_ns, now_ns).is_zero()
+            };
+            match self.0.tracker.begin(&request.database, client, query.clone(), now_ns, class) {
+                Err(_) if may_wait() => runtime.sleep(SLOT_POLL_INTERVAL).await,
+                result => return Ok((result?, now_ns)),
             }
-        };
-        runtime.timeout(self.0.timeout.unwrap_or(SLOT_WAIT_MAX).min(SLOT_WAIT_MAX), slot).await;
+        }
     }
 
     async fn admit_and_run(&self, job: &Job<'_>, sink: &mut dyn ResultSink) -> Result<()> {
@@ -285,12 +297,7 @@ impl Executor {
             _ if request.user().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
             _ => AdmissionClass::Normal,
         };
-        if request.remote_read.is_some() {
-            Box::pin(self.wait_for_slot(admission)).await;
-        }
-        let (client, started_ns) = (request.client.clone(), runtime.monotonic_ns());
-        let tracked =
-            inner.tracker.begin(&request.database, client, query_context.clone(), started_ns, admission)?;
+        let (tracked, started_ns) = self.track(request, &query_context, admission).await?;
         let text = LazyCell::new(|| Rc::<str>::from(display_text(statement)));
         if admission == AdmissionClass::Exempt {
             // Other statements format their text only once they have to wait. Set it now here, because SHOW
