@@ -6,7 +6,6 @@
 //! - The cores sort each measurement by [`label_set`], and measurements are read in the order of their names.
 //! - A series with a label that sorts before `__name__`, such as `UUID`, precedes all that have none. Such
 //!   series are read first, and are unordered if they come from several measurements.
-//! - If such a label has edits, or a name is not UTF-8, all series of several measurements are unordered.
 //! - Below feature level 6, the cores group by tag keys, and all series are unordered.
 
 mod lengths;
@@ -23,7 +22,7 @@ use tidemark_engine::scan::request::{
     SchemaQueryReply,
 };
 use tidemark_engine::task::YieldBudget;
-use tidemark_influxql::ast::{SelectStatement, Source};
+use tidemark_influxql::ast::{Regex, SelectStatement, Source};
 use tidemark_model::{FieldType, MARKER_FIELD};
 
 pub use self::lengths::UNCHECKED_BYTES_MAX;
@@ -40,7 +39,7 @@ use crate::exec::series_limit::check_series_count;
 use crate::result::ResultSink;
 use crate::source::merge_schema::merge_schema_replies;
 use crate::source::{ChunkStream, DataSource, PolicyName, resolve_policy};
-use crate::tag_filter::value_filter;
+use crate::tag_filter::{regex_filter, value_filter};
 
 const VALUE_FIELD: &[u8] = b"value";
 
@@ -72,14 +71,15 @@ pub async fn read_samples<D: DataSource>(
         sink.message("warning", &text).await?;
     }
     let all = |part| schemas.iter().map(move |schema| (schema, part));
-    if !selector.has_label_sets || schemas.len() > 1 && !schemas.iter().all(has_evident_order) {
+    if !selector.has_label_sets || schemas.iter().any(|it| str::from_utf8(&it.measurement).is_err()) {
         sink.set_ordered(false);
         return read.send(&Vec::from_iter(all(Part::Whole)), sink).await;
     }
     if schemas.len() == 1 {
         return read.send(&Vec::from_iter(all(Part::Whole)), sink).await;
     }
-    let early = Vec::from_iter(all(Part::Early).filter(|(schema, _)| early_keys(schema).next().is_some()));
+    let early =
+        Vec::from_iter(all(Part::Early).filter(|(schema, _)| early_filters(schema, false).next().is_some()));
     sink.set_ordered(early.len() < 2);
     read.send(&early, sink).await?;
     sink.set_ordered(true);
@@ -90,7 +90,7 @@ pub async fn read_samples<D: DataSource>(
 #[derive(Clone, Copy)]
 enum Part {
     Whole,
-    /// Those with one of the [`early_keys`].
+    /// Those that pass one of the [`early_filters`].
     Early,
     Late,
 }
@@ -98,29 +98,24 @@ enum Part {
 impl Part {
     /// Returns the filter for those series of this part that pass `filters`.
     fn filter(self, schema: &MeasurementSchema, mut filters: Vec<TagFilter>) -> Option<TagFilter> {
-        let has_key = |is_set| early_keys(schema).map(move |key| value_filter("", key.clone(), is_set));
         match self {
             Self::Whole => {}
-            Self::Early => filters.push(TagFilter::any(has_key(true))),
-            Self::Late => filters.extend(has_key(false)),
+            Self::Early => filters.push(TagFilter::any(early_filters(schema, false))),
+            Self::Late => filters.extend(early_filters(schema, true)),
         }
         if filters.len() > 1 { Some(TagFilter::all(filters)) } else { filters.pop() }
     }
 }
 
-/// Returns the tag keys that sort before `__name__`.
-fn early_keys(schema: &MeasurementSchema) -> impl Iterator<Item = &Vec<u8>> {
-    schema.tag_keys.iter().filter(|key| is_early(key))
-}
-
-fn is_early(label: &[u8]) -> bool {
-    String::from_utf8_lossy(label).as_bytes() < METRIC_NAME
-}
-
-/// Returns whether the stored name and tag keys show where the series go among those of other measurements.
-fn has_evident_order(schema: &MeasurementSchema) -> bool {
-    str::from_utf8(&schema.measurement).is_ok()
-        && !schema.tag_keys.iter().filter_map(|key| label_set::edited_label(key)).any(is_early)
+/// Returns a filter for each way in which a series can have a label that sorts before `__name__`.
+fn early_filters(schema: &MeasurementSchema, is_negated: bool) -> impl Iterator<Item = TagFilter> {
+    let is_early = |label: &[u8]| String::from_utf8_lossy(label).as_bytes() < METRIC_NAME;
+    schema.tag_keys.iter().filter_map(move |key| match label_set::edited_label(key) {
+        None => is_early(key).then(|| value_filter("", key.clone(), !is_negated)),
+        // A value of only backslashes has no tag besides its edits.
+        Some(label) => is_early(label)
+            .then(|| regex_filter(&Regex { pattern: "^b+$".to_owned() }, key.clone(), is_negated)),
+    })
 }
 
 /// Returns the dimensions for nodes that cannot group by label set.

@@ -421,6 +421,14 @@ fn series_limit_counts_by_the_original_labels() {
 }
 
 #[test]
+fn edited_label_that_sorts_first_leaves_the_other_metrics_streaming() {
+    let mut all = vec![series(&[("Dir", "\\"), ("__name__", "zone")], [(1, 1.0)])];
+    all.extend(noisy_series(300, 5_000));
+    let (_node, client) = start(LOW_MEMORY, &all);
+    assert!(finish_read(begin_read(&client)) == Some(all));
+}
+
+#[test]
 fn markers_count_toward_no_query_limit() {
     let all = [("1", f64::NAN), ("2", 1.0), ("3", f64::INFINITY)];
     let all = all.map(|(id, value)| series(&[("__name__", "m"), ("id", id)], [(1, value)]));
