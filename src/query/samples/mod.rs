@@ -29,7 +29,7 @@ pub use self::lengths::UNCHECKED_BYTES_MAX;
 use self::lengths::UncheckedOutput;
 use self::rows::Samples;
 pub use self::rows::columns;
-use self::selector::MATCH_NS;
+use self::selector::{LabelTester, MATCH_NS};
 pub use self::selector::{Matcher, Selector, Values};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result, bail};
@@ -64,7 +64,8 @@ pub async fn read_samples<D: DataSource>(
         bail!("BUG: a remote read must have one source");
     };
     let (policy, unchecked) = (resolve_policy(source, measurement)?, UncheckedOutput::default());
-    let mut read = Read { source, policy, selector, context, schemas: Vec::new(), unchecked };
+    let tester = LabelTester::new(selector, context);
+    let mut read = Read { source, policy, selector, context, schemas: Vec::new(), unchecked, tester };
     read.schemas = read.find_schemas().await?;
     let schemas = &read.schemas;
     if let Some(text) = warning() {
@@ -130,6 +131,7 @@ struct Read<'a, D> {
     context: &'a QueryContext,
     schemas: Vec<MeasurementSchema>,
     unchecked: UncheckedOutput,
+    tester: LabelTester<'a>,
 }
 
 impl<D: DataSource> Read<'_, D> {
@@ -234,7 +236,7 @@ impl<D: DataSource> Read<'_, D> {
     ) -> Result<()> {
         // The labels are `None` if the selector rejects them.
         let mut held: Option<(ScanGroup, Option<Labels>, Samples)> = None;
-        let matchers = self.selector.remaining_tests(schema, self.context).await?;
+        let matchers = self.selector.remaining_matchers(schema);
         let mut allowed_series = self.tested_series_max(!matchers.is_empty());
         while let Some(chunk) = scan.next(None).await? {
             let rows = chunk.times.len() as u64;
@@ -251,7 +253,7 @@ impl<D: DataSource> Read<'_, D> {
                         previous.send(labels, sink).await?;
                     }
                     let labels = self.labels(schema, &chunk.group);
-                    let is_match = matchers.iter().all(|matcher| matcher.matches(&labels));
+                    let is_match = self.tester.matches(&labels, &matchers).await?;
                     let counts = is_match && samples.value_rows > 0;
                     let max = self.context.limits().series_max;
                     let too_many = QueryError::TooManySeries { requested: max.saturating_add(1), max };

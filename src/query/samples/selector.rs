@@ -3,11 +3,14 @@
 //! The cores filter by stored tags. Where those [differ from the labels](label), the filters pass more series,
 //! and the coordinator tests their labels.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::data::TagFilter;
 use tidemark_engine::scan::label_set::{Labels, METRIC_NAME, edited_label};
 use tidemark_engine::scan::request::MeasurementSchema;
+use tidemark_influxql::MemoryBudget;
 use tidemark_influxql::ast::Regex;
 use tidemark_influxql::regex::Pattern;
 use tidemark_memory::Reservation;
@@ -86,37 +89,69 @@ impl LabelMatcher {
     }
 }
 
-/// A matcher that the coordinator tests on the series of one measurement.
-pub(super) struct LabelTest<'a> {
-    of: &'a LabelMatcher,
-    /// In Prometheus, `.` also matches a line break. Stored tags have none, so only edited values need that
-    /// flag, which would keep long lists from being compiled compactly.
-    multiline: Option<(Pattern, Reservation<QueryContext>)>,
+/// Tests labels against matchers, for one attempt at a query.
+pub(super) struct LabelTester<'a> {
+    selector: &'a Selector,
+    context: &'a QueryContext,
+    /// By matcher, its pattern with a `.` that also matches a line break, as in Prometheus. That flag keeps long
+    /// lists from being compiled compactly, so it is used only for values that need it.
+    multiline: RefCell<BTreeMap<usize, (Pattern, Reservation<QueryContext>)>>,
 }
 
-impl<'a> LabelTest<'a> {
-    fn new(of: &'a LabelMatcher, is_edited: bool, context: &QueryContext) -> Result<Self> {
-        let multiline = match &of.matcher.values {
-            Values::Pattern(pattern) if is_edited && pattern.0.pattern.contains('.') => {
-                let regex = Regex { pattern: format!("(?s){}", pattern.0.pattern) };
-                let compiled = regex.compile().map_err(|error| QueryError::statement(error.to_string()))?;
-                let mut memory = Reservation::new(context);
-                memory.grow(compiled.memory_bytes() as u64)?;
-                Some((compiled, memory))
-            }
-            _ => None,
-        };
-        Ok(Self { of, multiline })
+impl<'a> LabelTester<'a> {
+    pub(super) fn new(selector: &'a Selector, context: &'a QueryContext) -> Self {
+        Self { selector, context, multiline: RefCell::default() }
     }
 
-    pub(super) fn matches(&self, labels: &Labels) -> bool {
-        let found = labels.binary_search_by(|(name, _)| name.cmp(&self.of.name));
-        let value = found.map_or(&[][..], |at| &labels[at].1);
-        match &self.multiline {
-            Some((pattern, _)) => pattern.is_match(value) != self.of.matcher.is_negated,
-            None => self.of.matcher.matches(value),
+    /// Tests the [remaining matchers](Selector::remaining_matchers).
+    pub(super) async fn matches(&self, labels: &Labels, remaining: &[usize]) -> Result<bool> {
+        for &at in remaining {
+            let LabelMatcher { name, matcher, .. } = &self.selector.label_matchers[at];
+            let found = labels.binary_search_by(|(other, _)| other.cmp(name));
+            let value = found.map_or(&[][..], |found| &labels[found].1);
+            let is_match = match &matcher.values {
+                Values::Pattern(pattern) if value.contains(&b'\n') && may_have_wildcard(&pattern.0) => {
+                    self.context.yield_if_due().await?;
+                    self.matches_lines(at, &pattern.0, value)? != matcher.is_negated
+                }
+                _ => matcher.matches(value),
+            };
+            if !is_match {
+                return Ok(false);
+            }
         }
+        Ok(true)
     }
+
+    fn matches_lines(&self, at: usize, regex: &Regex, value: &[u8]) -> Result<bool> {
+        let mut multiline = self.multiline.borrow_mut();
+        let (pattern, _) = match multiline.entry(at) {
+            Entry::Occupied(compiled) => compiled.into_mut(),
+            Entry::Vacant(slot) => {
+                let mut budget = match self.context.limits().budget_bytes {
+                    0 => MemoryBudget::UNLIMITED,
+                    bytes => MemoryBudget::new(bytes as usize / 2, 0),
+                };
+                let regex = Regex { pattern: format!("(?s){}", regex.pattern) };
+                let compiled = regex.compile_within(&mut budget);
+                let compiled = compiled.map_err(|error| QueryError::statement(error.to_string()))?;
+                let mut memory = Reservation::new(self.context);
+                memory.grow(compiled.memory_bytes() as u64)?;
+                slot.insert((compiled, memory))
+            }
+        };
+        Ok(pattern.is_match(value))
+    }
+}
+
+/// Returns whether a pattern has a `.` that is not escaped.
+fn may_have_wildcard(regex: &Regex) -> bool {
+    let mut is_escaped = false;
+    regex.pattern.bytes().any(|byte| {
+        let was_escaped = is_escaped;
+        is_escaped = !was_escaped && byte == b'\\';
+        !was_escaped && byte == b'.'
+    })
 }
 
 /// Returns the filter for one listed value. Unless it is negated, it passes all series with that label.
@@ -188,20 +223,11 @@ impl Selector {
         filters.collect()
     }
 
-    /// Returns the matchers that a series can fail although it passed the [filters](Self::scan_filters).
-    pub(super) async fn remaining_tests(
-        &self,
-        schema: &MeasurementSchema,
-        context: &QueryContext,
-    ) -> Result<Vec<LabelTest<'_>>> {
-        let (edited, mut tests) = (edited_labels(schema), Vec::new());
-        for matcher in &self.label_matchers {
-            let is_edited = edited.contains(matcher.name.as_slice());
-            if is_edited || matcher.filter.is_none() {
-                tests.push(LabelTest::new(matcher, is_edited, context)?);
-                context.yield_if_due().await?;
-            }
-        }
-        Ok(tests)
+    /// Returns the positions of the matchers that a series can fail although it passed the
+    /// [filters](Self::scan_filters).
+    pub(super) fn remaining_matchers(&self, schema: &MeasurementSchema) -> Vec<usize> {
+        let edited = edited_labels(schema);
+        let remains = |it: &LabelMatcher| it.filter.is_none() || edited.contains(it.name.as_slice());
+        (0..self.label_matchers.len()).filter(|at| remains(&self.label_matchers[*at])).collect()
     }
 }

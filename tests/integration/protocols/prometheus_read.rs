@@ -429,6 +429,14 @@ fn edited_label_that_sorts_first_leaves_the_other_metrics_streaming() {
 }
 
 #[test]
+fn long_list_matches_a_label_that_has_edits() {
+    let all = ["a\nb", "h7.example.com"].map(|host| series(&[("__name__", "m"), ("host", host)], [(1, 1.0)]));
+    let (_node, client) = start("", &all);
+    let hosts = Vec::from_iter((0..10_000).map(|at| format!(r"h{at}\.example\.com")));
+    check(&client, &[query(&[(MATCHES, "host", &format!("({})", hosts.join("|")))])], &[&all[1..]]);
+}
+
+#[test]
 fn markers_count_toward_no_query_limit() {
     let all = [("1", f64::NAN), ("2", 1.0), ("3", f64::INFINITY)];
     let all = all.map(|(id, value)| series(&[("__name__", "m"), ("id", id)], [(1, value)]));
