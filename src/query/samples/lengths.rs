@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use tidemark_engine::data::ColumnData;
+use tidemark_engine::scan::label_set;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanChunk, ScanOutput, ScanRequest};
 
 use super::{CHUNK_NS, MILLISECOND_NS, Part, Read, xor};
@@ -23,7 +24,7 @@ const LABEL_EXPANSION: u64 = 2;
 const FRAME_BYTES: u64 = 128;
 
 /// The tags in which Telegraf and Prometheus name the source of a series.
-const SENDER_TAGS: [&str; 2] = ["host", "instance"];
+const SENDER_TAGS: [&[u8]; 2] = [b"host", b"instance"];
 
 /// An upper bound for the size of the output so far. It exceeds [`UNCHECKED_BYTES_MAX`] after the check.
 pub(super) type UncheckedOutput = Cell<u64>;
@@ -65,12 +66,17 @@ impl<D: DataSource> Read<'_, D> {
                 let request = ScanRequest { dimensions: Vec::new(), ..counting(at) };
                 Box::pin(async move { storage.scan(&self.policy, &request).await })
             });
-            let by_sender =
-                || ScanRequest { dimensions: SENDER_TAGS.map(Vec::from).into(), ..counting(index) };
-            if self.has_count_over(totals.await?, max).await?
-                && self.has_count_over(self.source.scan(&self.policy, &by_sender()).await?, max).await?
-                && self.has_count_over(self.source.scan(&self.policy, &counting(index)).await?, max).await?
-            {
+            let mut is_over = self.has_count_over(totals.await?, max).await?;
+            let senders =
+                self.schemas[index].tag_keys.iter().filter(|key| SENDER_TAGS.contains(&key.as_slice()));
+            for dimensions in [senders.cloned().collect(), vec![label_set::DIMENSION.to_vec()]] {
+                if is_over && !Vec::is_empty(&dimensions) {
+                    let request = ScanRequest { dimensions, ..counting(index) };
+                    is_over =
+                        self.has_count_over(self.source.scan(&self.policy, &request).await?, max).await?;
+                }
+            }
+            if is_over {
                 return Ok(true);
             }
             ahead.reclaim_memory();
