@@ -56,8 +56,8 @@ pub fn edits(value: &[u8]) -> Vec<u8> {
     edits
 }
 
-/// Returns the value that has this stored form and these edits. Line protocol can write any tags, so there may
-/// be none.
+/// Returns the value that has this stored form and these edits. Line protocol can write any tags, so there
+/// may be none.
 pub fn restore(stored: &[u8], stored_edits: &[u8]) -> Option<Vec<u8>> {
     let (mut value, mut rest) = (Vec::with_capacity(stored.len() + stored_edits.len()), stored);
     let (letters, backslashes) =

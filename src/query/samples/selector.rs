@@ -1,7 +1,7 @@
 //! The series and the time range that a remote read asks for.
 //!
-//! The cores filter by stored tags. Where those [differ from the labels](label), the filters pass more series,
-//! and the coordinator tests their labels.
+//! The cores filter by stored tags. Where those [differ from the labels](label), the filters pass more
+//! series, and the coordinator tests their labels.
 
 use std::cell::RefCell;
 use std::collections::btree_map::Entry;
@@ -93,8 +93,8 @@ impl LabelMatcher {
 pub(super) struct LabelTester<'a> {
     selector: &'a Selector,
     context: &'a QueryContext,
-    /// By matcher, its pattern with a `.` that also matches a line break, as in Prometheus. That flag keeps long
-    /// lists from being compiled compactly, so it is used only for values that need it.
+    /// By matcher, its pattern with a `.` that also matches a line break, as in Prometheus. That flag keeps
+    /// long lists from being compiled compactly, so it is used only for values that need it.
     multiline: RefCell<BTreeMap<usize, (Pattern, Reservation<QueryContext>)>>,
 }
 

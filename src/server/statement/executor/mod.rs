@@ -264,8 +264,8 @@ impl Executor {
         }
     }
 
-    /// Registers a statement, and returns when. A remote read waits a while for the concurrency limit, because
-    /// Prometheus sends its next selector while the last still streams.
+    /// Registers a statement, and returns when. A remote read waits a while for the concurrency limit,
+    /// because Prometheus sends its next selector while the last still streams.
     async fn track(
         &self,
         request: &RequestContext,
