@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::clustering::cluster::wait_for_three_voters;
 use crate::security::session::{CREATE_ROOT, Session};
 use crate::support::points::execute;
-use crate::support::{Node, free_port, wait_until};
+use crate::support::{Node, free_port, manual_page, wait_until};
 
 const HOUR_NS: u128 = 3_600_000_000_000;
 
@@ -15,7 +15,7 @@ fn start(join: &str, configuration: &str) -> Node {
 
 /// Returns the sections of a `toml` block in the guide. The test chooses the addresses itself.
 fn settings(block: usize) -> &'static str {
-    let mut sections = include_str!("../../../docs/cluster.md").split("\n## ");
+    let mut sections = manual_page("cluster.md").split("\n## ");
     let guide = sections.find(|text| text.starts_with("Two nodes and a witness")).expect("no such section");
     let text = guide.split("```toml").nth(block + 1).and_then(|it| it.split("```").next()).expect("no block");
     &text[text.find("\n[").expect("the block has no section")..]

@@ -4,9 +4,7 @@ use serde_json::Value;
 
 use crate::support::edge::backlog;
 use crate::support::points::{QUIET, execute};
-use crate::support::{Node, encode, wait_until};
-
-const PAGE: &str = include_str!("../../../docs/edge.md");
+use crate::support::{Node, encode, manual_page, wait_until};
 
 fn as_admin(center: &Node, statement: &str) -> String {
     let path = format!("/query?u=root&p=secret&db=plants&q={}", encode(statement));
@@ -22,12 +20,13 @@ fn first_value(response: &str, column: usize) -> Value {
 
 #[test]
 fn edge_site_forwards_every_write_across_outages_and_a_change_of_token() {
-    let size = PAGE.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let size = manual_page("edge.md").split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
     let mut edge = Node::start(&format!("{QUIET}\n{}", size.expect("the page configures nothing")));
     let mut center = Node::start(&format!("auth-enabled = true\n{QUIET}"));
     execute(&center, "CREATE USER root WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
     let (address, mut token, mut written) = (center.client().address, None, 0);
-    for block in PAGE.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next()) {
+    for block in manual_page("edge.md").split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next())
+    {
         let (place, statements) = block.split_once('\n').expect("empty block");
         for statement in statements.lines() {
             if place == "-- At the center" {

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
 use crate::support::points::execute;
-use crate::support::{Node, WAIT_TIMEOUT, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, manual_page, wait_until};
 
 const DOMAIN: &str = ".example.org";
 
@@ -17,7 +17,7 @@ const DOMAIN: &str = ".example.org";
 const SERIES: usize = 60;
 
 fn runbook(title: &str) -> &'static str {
-    let mut sections = include_str!("../../../docs/runbooks.md").split("\n## ");
+    let mut sections = manual_page("runbooks.md").split("\n## ");
     sections.find(|text| text.lines().next() == Some(title)).expect("no such runbook")
 }
 

@@ -15,7 +15,7 @@ use crate::oracle::random::env_number;
 use crate::support::influxdb::InfluxDb;
 use crate::support::points::{QUIET, execute};
 use crate::support::repository::{Run, path_str};
-use crate::support::{Client, Node, wait_until};
+use crate::support::{Client, Node, manual_page, wait_until};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -73,7 +73,7 @@ fn now() -> i64 {
 
 /// Returns the commands of the guide, with the addresses and paths of the test.
 fn guide_commands(old: &InfluxDb, new: &Node) -> [Command; 5] {
-    let page = include_str!("../../../docs/migration.md");
+    let page = manual_page("migration.md");
     let section = page.split("\n## ").find(|it| it.starts_with("Without downtime")).expect("no such section");
     let blocks = section.split("```sh").skip(1).filter_map(|it| it.split("```").next());
     let (root, port) = (path_str(old.dir.path()), old.client.address.replace("127.0.0.1:", ""));

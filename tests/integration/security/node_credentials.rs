@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::clustering::cluster::{all_nodes_up, wait_for_three_voters};
 use crate::support::receiver::LOCALHOST_PEM;
-use crate::support::{Client, Node, free_port, wait_until};
+use crate::support::{Client, Node, free_port, manual_page, wait_until};
 
 /// Like `LOCALHOST_PEM`, a key and a certificate for 127.0.0.1 that is its own CA.
 const RENEWED_PEM: &str = include_str!("../support/renewed.pem");
@@ -64,7 +64,7 @@ fn reload(node: &Node, outcome: &str) {
 
 /// Returns the settings of each step in the manual.
 fn secret_runbook() -> Vec<String> {
-    let mut sections = include_str!("../../../docs/security.md").split("\n### ");
+    let mut sections = manual_page("security.md").split("\n### ");
     let runbook = sections.find(|text| text.starts_with("Rotate the shared secret")).expect("no runbook");
     let blocks = runbook.split("```").filter_map(|block| block.strip_prefix("toml"));
     blocks.map(|block| block.replace("OLD SECRET", OLD_SECRET).replace("NEW SECRET", NEW_SECRET)).collect()

@@ -33,6 +33,12 @@ pub use volume::Volume;
 /// for busy machines.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Returns a page in `docs/`. It is read when the test runs, so that editing the manual needs no new build.
+pub fn manual_page(name: &str) -> &'static str {
+    let path = format!("{}/docs/{name}", env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("failed to read {path}: {error}")).leak()
+}
+
 /// Waits until `condition` holds and returns the elapsed time. Panics after the default timeout.
 pub fn wait_until(description: &str, condition: impl FnMut() -> bool) -> Duration {
     wait_within(WAIT_TIMEOUT, description, condition)
