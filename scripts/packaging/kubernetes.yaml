@@ -3,6 +3,17 @@
 #         --from-literal=admin-password=change-me
 #     kubectl apply --filename scripts/packaging/kubernetes.yaml
 # docs/containers.md has the next steps.
+#
+# Generated from scripts/packaging/helm. To update it, run: TIDEMARK_REGENERATE=1 scripts/checks/test-chart
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: tidemark
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: tidemark}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,15 +34,6 @@ spec:
   selector: {app: tidemark}
   ports:
     - {name: http, port: 8086}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: tidemark
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: tidemark}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -71,6 +73,9 @@ spec:
         - name: tidemark
           image: localhost/tidemark
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           args: ["tidemarkd", "run", "-config", "/etc/tidemark/tidemark.conf"]
           env:
             - name: POD_NAME
@@ -78,7 +83,8 @@ spec:
             - name: TIDEMARK_HOSTNAME
               value: "$(POD_NAME).tidemark-nodes"
             - name: TIDEMARK_JOIN
-              value: "tidemark-0.tidemark-nodes:8088,tidemark-1.tidemark-nodes:8088,\
+              value: "tidemark-0.tidemark-nodes:8088,\
+                tidemark-1.tidemark-nodes:8088,\
                 tidemark-2.tidemark-nodes:8088"
             - name: TIDEMARK_BIND_ADDRESS
               value: ":8088"
@@ -111,10 +117,7 @@ spec:
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {memory: 4Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
-          # Allows a day for WAL replay, and for tools in maintenance mode.
+          # Allows a day for a new cluster to form, for WAL replay, and for tools in maintenance mode.
           startupProbe:
             httpGet:
               path: /ping

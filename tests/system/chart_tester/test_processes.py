@@ -1,0 +1,99 @@
+"""Starts real servers and backup jobs from the rendered chart."""
+
+import re
+import shlex
+import unittest
+from urllib.parse import urlencode
+
+from .helm import PASSWORD, WITH_SECRET, Json
+from .release import Release
+from .test_rendering import MANUAL
+
+BACKUP: Json = {"schedule": "0 3 * * *", "claim": "backups"}
+# The least memory that the chart accepts for these cores. Kubernetes must not expand the user's name.
+VALUES: Json = WITH_SECRET | {
+    "cores": 2,
+    "memory": "256Mi",
+    "env": {"INFLUXDB_DB": "metrics", "INFLUXDB_USER": "$(POD_NAME)", "INFLUXDB_USER_PASSWORD": 12345678},
+    "backup": BACKUP,
+}
+
+
+def command_in_manual(pattern: str) -> list[str]:
+    """Returns the one command that the manual runs with `kubectl exec` and that matches the pattern."""
+    text = MANUAL.read_text().replace("\\\n", "")
+    [command] = set(re.findall(rf"kubectl exec \S+ -- +(tidemarkd {pattern}[^&\n]*)", text))
+    return shlex.split(command)
+
+
+class Processes(unittest.TestCase):
+    def write_point(self, release: Release) -> None:
+        """Checks the probes and the logins, and writes to all replicas."""
+        pod, client = release.pods[0], release.client(0)
+        for probe in ["startup", "liveness", "readiness"]:
+            release.wait_for_probe(0, probe)
+        self.assertEqual(client.request("POST", "/write?db=metrics", "m v=0")[0], 401)
+        self.assertIn("authorization failed", pod.query("SHOW DATABASES", "admin", "wrong"))
+        self.assertIn("metrics", pod.query("SHOW DATABASES", "$(POD_NAME)", "12345678"))
+        path = "/write?" + urlencode({"db": "metrics", "consistency": "all", "u": "admin", "p": PASSWORD})
+        pod.wait_until(lambda: client.request("POST", path, "m v=42")[0] == 204)
+
+    def drop_and_restore(self, release: Release, values: Json) -> None:
+        self.assertNotIn("error", release.query(0, "DROP DATABASE metrics"))
+        release.upgrade(values | {"backup": values["backup"] | {"restorePod": True}})
+        self.assertTrue(release.objects["CronJob/tidemark-backup"]["spec"]["suspend"])
+        release.run_in_restore_pod(*command_in_manual("backup list"))
+        release.run_in_restore_pod(*command_in_manual("restore"))
+        self.assertIn(",42]", release.query(0, "SELECT v FROM metrics..m"))
+
+    def wait_until_replicated(self, release: Release) -> None:
+        pod = release.pods[0]
+        status = ["tidemarkd", "cluster", "status", "-host", f"127.0.0.1:{pod.port}"]
+        pod.wait_until(lambda: pod.execute(*status).returncode == 0)
+
+    def test_one_node_is_restored_and_grows_to_three(self) -> None:
+        values = VALUES | {"replicas": 1, "backup": BACKUP | {"keep": {"last": 1}}}
+        release = Release(self, values)
+        release.start(0)
+        # Unlike the kubelet, a probe on loopback would reach the server that initializes the volume.
+        release.pods[0].wait_until(lambda: release.pods[0].log().count("message=starting") == 2)
+        self.write_point(release)
+        release.run_backup_job()
+        release.run_backup_job()
+        self.assertEqual(len(list(release.claims.glob("backups/tidemark/snapshots/*.snapshot"))), 1)
+        self.drop_and_restore(release, values)
+
+        # A rollout creates the new pods, and replaces the old one once they are ready.
+        release.upgrade(VALUES)
+        for ordinal in [1, 2]:
+            release.start(ordinal)
+        for ordinal in [1, 2]:
+            release.wait_for_probe(ordinal, "readiness")
+        release.pods[0].stop()
+        release.start(0)
+        for ordinal in range(3):
+            release.wait_for_probe(ordinal, "readiness")
+            self.assertIn(",42]", release.query(ordinal, "SELECT v FROM metrics..m"))
+
+    def test_three_nodes_are_backed_up_while_one_is_down(self) -> None:
+        release = Release(self, VALUES)
+        # A pod that waits for the others gets no clients, and its startup probe defers a restart.
+        release.start(0)
+        release.pods[0].wait_for_log("cannot join or form a cluster yet")
+        self.assertFalse(release.passes(0, "startup") or release.passes(0, "readiness"))
+        probe = release.node["startupProbe"]
+        self.assertGreaterEqual(probe["periodSeconds"] * probe["failureThreshold"], 24 * 3600)
+        for ordinal in [1, 2]:
+            release.start(ordinal)
+        for ordinal, pod in enumerate(release.pods):
+            pod.wait_for_log("initialization is complete")
+            release.wait_for_probe(ordinal, "readiness")
+        self.assertIn(",3,true]", release.query(1, "SHOW RETENTION POLICIES ON metrics"))
+        self.write_point(release)
+        self.wait_until_replicated(release)
+
+        release.pods[0].stop()
+        release.run_backup_job()
+        release.start(0)
+        release.wait_for_probe(0, "readiness")
+        self.drop_and_restore(release, VALUES)
