@@ -1,4 +1,4 @@
-//! Follows docs/runbooks.md, with a local process for each machine.
+//! Follows docs/runbooks.md and docs/upgrading.md, with a local process for each machine.
 //!
 //! A `toml` block sets up a new machine. Each line of an `sh` block runs in bash and must succeed, except
 //! that the test plays the parts of `ssh`, `systemctl` and `apt`. Host names become loopback addresses.
@@ -17,7 +17,8 @@ const DOMAIN: &str = ".example.org";
 const SERIES: usize = 60;
 
 fn runbook(title: &str) -> &'static str {
-    let mut sections = manual_page("runbooks.md").split("\n## ");
+    let pages = ["runbooks.md", "upgrading.md"].map(manual_page);
+    let mut sections = pages.into_iter().flat_map(|page| page.split("\n## "));
     sections.find(|text| text.lines().next() == Some(title)).expect("no such runbook")
 }
 
@@ -216,7 +217,7 @@ fn replacing_a_dead_node_restores_its_replicas() {
 fn upgrading_restarts_each_node_without_loss() {
     let (mut site, members) = (Site::new(3), ["db3", "db2", "db1"]);
     for name in members {
-        site.follow(&runbook("Upgrade").replace("db3", name));
+        site.follow(&runbook("A cluster").replace("db3", name));
         site.check_cluster(&members);
         assert_eq!(site.machine(name).log().matches("tidemarkd is ready").count(), 2);
     }

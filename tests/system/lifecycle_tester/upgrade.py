@@ -187,7 +187,7 @@ class Upgrade:
 
     @contextmanager
     def _stopped(self, node: Node, *, kill: bool = False) -> Iterator[None]:
-        """Follows the upgrade steps in docs/runbooks.md. The block must start the node again."""
+        """Follows the upgrade steps in docs/upgrading.md. The block must start the node again."""
         self._cluster.balancer.withdraw(node)
         retry(partial(self._cluster.command, "can-stop", node.rpc_address))
         log(f"{'killing' if kill else 'stopping'} {node.name}")
