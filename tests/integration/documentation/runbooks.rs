@@ -3,6 +3,8 @@
 //! A `toml` block sets up a new machine. Each line of an `sh` block runs in bash and must succeed, except
 //! that the test plays the parts of `ssh`, `systemctl` and `apt`. Host names become loopback addresses.
 
+mod first_tasks;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
