@@ -6,9 +6,11 @@
 //!   on the next line. The command must succeed and print exactly the lines that follow it, where `...`
 //!   matches any number of lines. `localhost:8086` and `tidemark` are redirected to the page's server.
 //! - A `sql` block holds statements, either one on each line or each ended by `;`. They must succeed in the
-//!   database `mydb`.
+//!   page's database.
+//! - If a `csv` block directly follows a `sql` block, the shell runs the latter and must print the former.
+//!   `$timeFilter` stands for [`TIME_FILTER`].
 //!
-//! Blocks in other languages are not run.
+//! Blocks in other languages are not run. The tutorial has [its own test](super::tutorial).
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -16,27 +18,37 @@ use std::process::{Command, Stdio};
 
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
-use crate::support::{Client, Node};
+use crate::support::{Client, Node, encode};
 
-/// The files and directories whose examples run.
-const TESTED_PAGES: [&str; 4] =
-    ["README.md", "docs/downsampling.md", "docs/migration-influxdb2.md", "docs/reference"];
+/// The files and directories whose examples run, each with the database of its statements.
+const TESTED_PAGES: [(&str, &str); 7] = [
+    ("README.md", "mydb"),
+    ("docs/concepts.md", "weather"),
+    ("docs/downsampling.md", "metrics"),
+    ("docs/migration-influxdb2.md", "mydb"),
+    ("docs/reference", "mydb"),
+    ("docs/schema-design.md", "shop"),
+    ("docs/sizing.md", "metrics"),
+];
+
+/// What Grafana substitutes for `$timeFilter` in a dashboard of January 1 to 8, 2024.
+const TIME_FILTER: &str = "time >= 1704067200000ms and time <= 1704758399999ms";
 
 #[test]
 fn examples_produce_the_documented_output() {
     let mut count = 0;
     for path in tracked_pages() {
-        if !TESTED_PAGES.iter().any(|tested| path.starts_with(tested)) {
+        let Some((_, database)) = TESTED_PAGES.iter().find(|(tested, _)| path.starts_with(tested)) else {
             continue;
-        }
+        };
         let examples = Page::read(&path).examples;
-        if examples.is_empty() {
+        if examples.iter().all(|example| matches!(example, Example::Listing { .. })) {
             continue;
         }
         let node = Node::start("");
         let directory = tempfile::tempdir().expect("failed to create a temporary directory");
         for example in &examples {
-            if let Err(problem) = example.run(&node.client(), directory.path()) {
+            if let Err(problem) = example.run(&node.client(), database, directory.path()) {
                 panic!("{}: {problem}", path.display());
             }
         }
@@ -49,19 +61,18 @@ fn examples_produce_the_documented_output() {
 #[test]
 fn cookbook_results_have_the_shape_that_grafana_reads() {
     let (node, directory) = (Node::start(""), tempfile::tempdir().expect("failed to create a directory"));
-    let examples = Page::read(Path::new("docs/reference/cookbook.md")).examples;
-    let (setup, recipes) = examples.split_at(3);
-    setup.iter().for_each(|it| it.run(&node.client(), directory.path()).expect("the setup failed"));
-    let (script, responses) = (directory.path().join("q"), directory.path().join("responses"));
-    let shell = std::fs::read_to_string(&script).expect("failed to read the script");
-    let (_, query) = shell.trim().split_once("-execute ").expect("the script runs no query");
-    let url = format!("{}/query?db=mydb&epoch=ms", node.client().address);
-    let request = format!("[[ $1 != SELECT* || $1 = *INTO* ]] || curl -s '{url}' --data-urlencode q={query}");
-    std::fs::write(&script, format!("{request} >> responses\n{shell}")).expect("failed to write the script");
-    recipes.iter().for_each(|it| it.run(&node.client(), directory.path()).expect("a recipe failed"));
-    let responses = std::fs::read_to_string(responses).expect("failed to read the responses");
-    assert!(responses.lines().count() >= 11, "{responses}");
-    for line in responses.lines() {
+    let (client, mut responses) = (node.client(), Vec::new());
+    for example in Page::read(Path::new("docs/reference/cookbook.md")).examples {
+        if let Example::Query { text, .. } = &example
+            && text.starts_with("SELECT")
+            && !text.contains("INTO")
+        {
+            responses.push(query_as_grafana(&client, "mydb", &text.replace("$timeFilter", TIME_FILTER)));
+        }
+        example.run(&client, "mydb", directory.path()).expect("an example failed");
+    }
+    assert!(responses.len() >= 11, "{responses:?}");
+    for line in &responses {
         let response: serde_json::Value = serde_json::from_str(line).expect(line);
         for series in response["results"][0]["series"].as_array().expect(line) {
             let rows = series["values"].as_array().expect(line);
@@ -110,7 +121,24 @@ fn anchors_follow_githubs_rules() {
     assert_eq!(page.anchors, expected.map(String::from).into());
 }
 
-fn root() -> &'static Path {
+#[test]
+fn csv_block_is_a_result_only_directly_after_a_sql_block() {
+    let check = |between: &str, is_result: bool| {
+        let page = Page::parse(&format!("```sql\nSHOW DATABASES\n```\n{between}\n```csv\nname\n```\n"));
+        assert_eq!(matches!(page.examples[..], [Example::Query { .. }]), is_result, "{between:?}");
+    };
+    check("", true);
+    check("\nA file to import:\n", false);
+}
+
+/// Sends a query with the method and parameters that Grafana uses, and returns the response's body.
+pub(super) fn query_as_grafana(client: &Client, database: &str, query: &str) -> String {
+    let (path, form) = (format!("/query?db={database}&epoch=ms"), format!("q={}", encode(query)));
+    let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+    client.request("POST", &path, &headers, form.as_bytes()).body
+}
+
+pub(super) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -124,8 +152,8 @@ fn tracked_pages() -> Vec<PathBuf> {
 
 /// The parts of a Markdown file that the tests check.
 #[derive(Default)]
-struct Page {
-    examples: Vec<Example>,
+pub(super) struct Page {
+    pub examples: Vec<Example>,
     /// The destinations of links and images.
     links: Vec<String>,
     anchors: HashSet<String>,
@@ -133,7 +161,7 @@ struct Page {
 
 impl Page {
     /// Reads a file. `path` is relative to the repository root.
-    fn read(path: &Path) -> Self {
+    pub fn read(path: &Path) -> Self {
         let text = std::fs::read_to_string(root().join(path));
         Self::parse(&text.unwrap_or_else(|error| panic!("failed to read {}: {error}", path.display())))
     }
@@ -143,7 +171,10 @@ impl Page {
         let mut heading_counts = HashMap::new();
         // The language and the text of the current heading or code block.
         let (mut language, mut text) = (String::new(), String::new());
-        for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
+        let mut events = Parser::new_ext(markdown, Options::ENABLE_TABLES).peekable();
+        // The `sql` block whose result is the current block.
+        let mut query = None;
+        while let Some(event) = events.next() {
             match event {
                 Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
                     page.links.push(dest_url.into_string());
@@ -163,16 +194,24 @@ impl Page {
                     page.anchors.insert(if *repeats == 0 { anchor } else { format!("{anchor}-{repeats}") });
                     *repeats += 1;
                 }
-                Event::End(TagEnd::CodeBlock) => match language.as_str() {
-                    "console" => page.examples.extend(commands(&text)),
-                    "sql" => page.examples.extend(statements(&text)),
-                    _ => {}
+                Event::End(TagEnd::CodeBlock) => match (language.as_str(), query.take()) {
+                    (_, Some(query)) => page.examples.push(Example::Query { text: query, csv: text.clone() }),
+                    ("console", _) => page.examples.extend(commands(&text)),
+                    ("sql", _) if events.peek().is_some_and(starts_csv) => query = Some(text.clone()),
+                    ("sql", _) => page.examples.extend(statements(&text)),
+                    _ => page
+                        .examples
+                        .push(Example::Listing { language: language.clone(), text: text.clone() }),
                 },
                 _ => {}
             }
         }
         page
     }
+}
+
+fn starts_csv(event: &Event) -> bool {
+    matches!(event, Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(language))) if &**language == "csv")
 }
 
 /// Returns the anchor that GitHub generates for a heading.
@@ -200,9 +239,22 @@ fn check_link(page: &Path, link: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-enum Example {
-    Command { script: String, expected: String },
+pub(super) enum Example {
+    Command {
+        script: String,
+        expected: String,
+    },
     Statement(String),
+    /// A `sql` block and its result.
+    Query {
+        text: String,
+        csv: String,
+    },
+    /// Any other block, such as a configuration file. It is not run.
+    Listing {
+        language: String,
+        text: String,
+    },
 }
 
 /// Splits a `console` block into commands and their expected output.
@@ -230,10 +282,16 @@ fn statements(block: &str) -> Vec<Example> {
 
 impl Example {
     /// Runs the example against a server, with `directory` as its working and home directory.
-    fn run(&self, client: &Client, directory: &Path) -> Result<(), String> {
+    pub fn run(&self, client: &Client, database: &str, directory: &Path) -> Result<(), String> {
         match self {
             Self::Command { script, expected } => run_command(script, expected, client, directory),
-            Self::Statement(statement) => run_statement(statement, client),
+            Self::Statement(statement) => run_statement(statement, client, database),
+            Self::Query { text, csv } => {
+                let text = text.trim_end().replace("$timeFilter", TIME_FILTER).replace('\'', r"'\''");
+                let shell = format!("tidemark -database {database} -format csv -precision rfc3339");
+                run_command(&format!("{shell} -execute '{text}'\n"), csv, client, directory)
+            }
+            Self::Listing { .. } => Ok(()),
         }
     }
 }
@@ -243,6 +301,7 @@ fn run_command(script: &str, expected: &str, client: &Client, directory: &Path) 
         exec 2>&1
         set -eo pipefail
         tidemark() { "$SHELL_BINARY" -host "${SERVER%:*}" -port "${SERVER##*:}" "$@"; }
+        tidemarkd() { "$SERVER_BINARY" "$@"; }
     "#;
     let redirect = |text: &str| text.replace("localhost:8086", &client.address);
     let output = Command::new("bash")
@@ -252,6 +311,7 @@ fn run_command(script: &str, expected: &str, client: &Client, directory: &Path) 
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("HOME", directory)
         .env("SHELL_BINARY", env!("CARGO_BIN_EXE_tidemark"))
+        .env("SERVER_BINARY", env!("CARGO_BIN_EXE_tidemarkd"))
         .env("SERVER", &client.address)
         .current_dir(directory)
         .stdin(Stdio::null())
@@ -264,9 +324,9 @@ fn run_command(script: &str, expected: &str, client: &Client, directory: &Path) 
     Err(format!("$ {script}expected:\n{expected}\ngot ({}):\n{actual}", output.status))
 }
 
-fn run_statement(statement: &str, client: &Client) -> Result<(), String> {
-    client.query("", "CREATE DATABASE mydb");
-    let body = client.query("mydb", statement);
+fn run_statement(statement: &str, client: &Client, database: &str) -> Result<(), String> {
+    client.query("", &format!("CREATE DATABASE {database}"));
+    let body = client.query(database, statement);
     let response: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
     match response["results"].as_array() {
         Some(results) if results.iter().all(|result| result.get("error").is_none()) => Ok(()),

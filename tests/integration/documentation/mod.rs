@@ -4,3 +4,5 @@ mod edge;
 mod manifests;
 mod manual;
 mod runbooks;
+mod sizing;
+mod tutorial;
