@@ -1,4 +1,5 @@
-# Tests a tag, and builds its packages. A maintainer publishes them; see docs/internals/testing.md.
+# Tests a tag, and builds its packages and archives. A maintainer publishes them; see
+# docs/internals/testing.md.
 name: Release
 
 on:
@@ -25,13 +26,18 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    # Programs run on the C library that they were built with, and on later ones.
     container: rust:1-bookworm
     steps:
       - uses: actions/checkout@v4
+      # scripts/package downloads the oldest supported C library with it.
+      - uses: mamba-org/setup-micromamba@v2
       - run: scripts/package
+      - run: scripts/checks/test-archive
       - uses: actions/upload-artifact@v4
         with:
           name: package-${{ runner.arch }}
-          path: target/package/*.deb
+          path: |
+            target/package/*.deb
+            target/package/*.tar.gz
+            target/package/*.sha256
           if-no-files-found: error

@@ -4,7 +4,8 @@
 # Fails if a program needs more than an old system provides. Arguments: the newest allowed glibc, the program.
 check_portable() {
     local dynamic versions name problems=()
-    dynamic=$(LC_ALL=C readelf --dynamic --wide "$2") && versions=$(LC_ALL=C readelf --version-info "$2") || return
+    dynamic=$(LC_ALL=C readelf --dynamic --wide "$2") || return
+    versions=$(LC_ALL=C readelf --version-info "$2") || return
     while read -r name; do
         case $name in
             # Every system has glibc and GCC's unwinder.

@@ -23,7 +23,7 @@ install_sysroot() {
     [ ! -d "$sysroot" ] || return 0
 
     command -v micromamba >/dev/null || {
-        echo "micromamba is needed to download glibc $oldest_glibc; see docs/install.md#build-the-packages" >&2
+        echo "micromamba must be installed to fetch glibc; see docs/install.md#build-the-packages" >&2
         return 1
     }
     echo "downloading glibc $oldest_glibc for $1" >&2
