@@ -16,7 +16,7 @@ fn packaged_build_optimizes_no_crate_for_size() {
 #[test]
 fn documented_install_from_git_sets_the_configured_variables() {
     let mut manual = include_str!("../../docs/install.md").lines();
-    let command = manual.find(|line| line.contains("--git URL")).expect("the manual lacks the command");
+    let command = manual.find(|line| line.contains(" --git ")).expect("the manual lacks the command");
     let lines = include_str!("../../.cargo/config.toml").lines();
     let variables = lines.filter_map(|line| line.split_once(" = { value = \""));
     let assignments =
