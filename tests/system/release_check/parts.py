@@ -58,7 +58,7 @@ def shortened(part: Part) -> Part:
 # The seeds of the simulations differ from those of scripts/test.
 PARTS = [
     Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
-    Part("dist", Lane.BATCH, "scripts/package", None),
+    Part("dist", Lane.BATCH, "scripts/package --archive 2.28", None),
     long("faults", Lane.TIMED, "--seeds 1-10"),
     Part("faults-long", Lane.TIMED, "scripts/test-long faults --seeds 11 --nodes 5 --rounds 10"),
     long("partitions", Lane.TIMED, "10"),
@@ -94,6 +94,7 @@ PARTS = [
     long("released", Lane.SERVERS),
     long("epoll", Lane.SERVERS, "30"),
     packaged("package", Lane.SERVERS, "scripts/checks/test-package"),
+    packaged("archive", Lane.SERVERS, "scripts/checks/test-archive"),
     packaged("sql", Lane.SERVERS, "scripts/test-long sql"),
     Part("test", Lane.SERVERS, "scripts/test --all"),
     long("sim", Lane.BATCH, "100", "TIDEMARK_SIM_SEED=10001"),
