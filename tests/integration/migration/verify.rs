@@ -191,6 +191,13 @@ fn replace_copies_what_differs_and_never_deletes() {
 }
 
 #[test]
+fn comparison_without_values_warns() {
+    let (source, target) = (node_with(&["m v=1 1"]), node_with(&["m v=1 1"]));
+    [&source, &target].into_iter().for_each(|node| _ = execute(node, "DELETE FROM m"));
+    verify(&as_influxdb(&source, |_| {}), &target, "").succeeds().prints("warning: no value was compared");
+}
+
+#[test]
 fn writes_in_flight_neither_fail_the_comparison_nor_hide_a_difference() {
     let (source, target) = (node_with(&["m lost=1,v=0 0"]), node_with(&["m v=0 0"]));
     // Each query is followed by a new point, which reaches the target two queries later.

@@ -117,6 +117,12 @@ impl Report {
             outln!("note: {expected_extra} values are only in Tidemark, being new or expired in InfluxDB");
         }
         if self.lines.is_empty() {
+            if compared == 0 {
+                outln!(
+                    "warning: no value was compared, because the source has no points or all have expired; \
+                     to keep expired points, extend their retention policy before Tidemark deletes them"
+                );
+            }
             outln!("verified: Tidemark has all {compared} values of the source");
             return Verdict::Verified;
         }
