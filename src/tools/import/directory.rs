@@ -120,7 +120,13 @@ impl Dirs {
     /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
     /// influxd.
     fn from_config(path: &Path) -> Result<Self> {
-        let text = String::from_utf8(read_metadata_file(path)?).map_err(failed_to("read", path))?;
+        let text = String::from_utf8(read_metadata_file(path)?).map_err(|_| {
+            format!(
+                "{} is neither a directory nor a configuration file in UTF-8; if it is an archive, unpack it \
+                 and specify the directory",
+                path.display()
+            )
+        })?;
         let table: toml::Table = text.parse().map_err(failed_to("parse", path))?;
         let find = |section: &str, key: &str| {
             let variable = format!("INFLUXDB_{section}_{key}").to_uppercase().replace('-', "_");
@@ -235,4 +241,16 @@ fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
         entries(dir)?.into_iter().filter_map(|(name, path)| Some((number(&name)?, path))).collect();
     files.sort();
     Ok(files.into_iter().map(|(_, path)| path).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_as_the_source_is_refused_with_advice() {
+        let file = tempfile::NamedTempFile::new().expect("failed to create a file");
+        fs::write(&file, b"\x1f\x8b\x08").expect("failed to write the file");
+        assert!(Dirs::find(file.path()).is_err_and(|error| error.to_string().contains("unpack it")));
+    }
 }
