@@ -183,7 +183,7 @@ impl Selector<'_> {
                 format!("no snapshot is as old as {}", format_time(until))
             }
             (Some(name), ..) if !has(&Scope { policy: None, ..scope.clone() }) => {
-                format!("the backup has no database {name:?}")
+                format!("the backup has no database {name:?}; if it was dropped, choose an earlier snapshot")
             }
             (_, Some(name), _) if !has(scope) => format!("the backup has no retention policy {name:?}"),
             _ if self.entries.len() > 1 => format!(

@@ -47,7 +47,7 @@ fn restore_selects_a_snapshot_by_id_or_time() {
         ("-time 2001-01-01T00:00:00Z", "no snapshot is as old as"),
         ("-snapshot absent", "has no snapshot"),
         (&flags.join(" "), "give only one"),
-        ("-db typo", "has no database"),
+        ("-db typo", "has no database \"typo\"; if it was dropped, choose an earlier snapshot"),
         ("-db d -rp typo", "has no retention policy"),
         ("-measurement typo", "has no points"),
         (HOUR_2, "has no points"),

@@ -182,7 +182,9 @@ impl<'a> Planner<'a> {
             let count = user.tokens.iter().filter(|token| !is_present(token)).count();
             // Without an administrator, anyone can create the next one.
             let first = if existing.admin { "log in as an administrator of another name, " } else { "" };
-            let advice = format!("to restore tokens, {first}drop the user and run this command again");
+            let advice = format!(
+                "to restore tokens, {first}drop the user and run this command again, but not if you revoked them"
+            );
             let tokens = describe_tokens(name, count);
             let line = (count > 0).then(|| format!("{tokens}, because the user already exists; {advice}"));
             let kind = if is_partly_restored(existing, user) { Line::Missing } else { Line::LeftOut };
