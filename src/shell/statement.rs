@@ -29,6 +29,10 @@ pub(crate) fn completeness(text: &str) -> Completeness {
         Ok(_) => Completeness::Complete,
         Err(_) if last.kind == SpanKind::Semicolon => Completeness::Invalid,
         Err(error) if error.is_unexpected_end() => Completeness::Unfinished,
+        // A continuous query reports its missing interval before the end of the input.
+        Err(_) if parse_query(&format!("{text}\nGROUP BY time(1ns) END"), &Parameters::new()).is_ok() => {
+            Completeness::Unfinished
+        }
         // An unterminated block comment.
         Err(_) if spans.last().is_some_and(|span| text[span.range.clone()].starts_with("/*")) => {
             Completeness::Unfinished
@@ -150,6 +154,8 @@ mod tests {
             ("SELECT v", Completeness::Unfinished),
             ("SELECT v\nFROM m WHERE", Completeness::Unfinished),
             ("SELECT v FROM m /* and", Completeness::Unfinished),
+            ("CREATE CONTINUOUS QUERY q ON d BEGIN SELECT min(*) INTO n FROM /.*/", Completeness::Unfinished),
+            ("CREATE CONTINUOUS QUERY q ON d BEGIN SELECT min(*) INTO n FROM m END", Completeness::Invalid),
             ("SELECT v;", Completeness::Invalid),
             ("SELEC v FROM m", Completeness::Invalid),
         ] {
