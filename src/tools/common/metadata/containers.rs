@@ -183,7 +183,8 @@ impl<'a> Planner<'a> {
             // Without an administrator, anyone can create the next one.
             let first = if existing.admin { "log in as an administrator of another name, " } else { "" };
             let advice = format!(
-                "to restore tokens, {first}drop the user and run this command again, but not if you revoked them"
+                "to restore tokens, {first}drop the user and run this command again, unless you \
+                 revoked them"
             );
             let tokens = describe_tokens(name, count);
             let line = (count > 0).then(|| format!("{tokens}, because the user already exists; {advice}"));
