@@ -131,6 +131,13 @@ class Rendering(unittest.TestCase):
             selected = [workload for workload, it in labels.items() if wanted <= it.items()]
             self.assertEqual(selected, ["StatefulSet/other-tidemark"])
 
+    def test_tool_pods_are_not_nodes_of_a_release_with_their_name(self) -> None:
+        objects = render(VARIANTS[1])
+        for kind, name in [("CronJob", "tidemark-backup"), ("Deployment", "tidemark-restore")]:
+            selector = render({}, release=name)[f"Service/{name}"]["spec"]["selector"]
+            labels = pod_template(objects[f"{kind}/{name}"])["metadata"]["labels"]
+            self.assertFalse(selector.keys() & labels.keys())
+
     def test_bad_values_are_rejected(self) -> None:
         check, secret = self.check_error, WITH_SECRET["secret"]
         check({"image": ""}, "image is required")

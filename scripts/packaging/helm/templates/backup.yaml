@@ -1,6 +1,6 @@
 {{- /*
 Backups and restores go through the HTTP API, because another pod cannot mount a node's volume. These pods
-have their own labels, so that neither the Services nor the disruption budget count them as nodes.
+have their own label key, so that no release counts them as nodes, whatever its name.
 */}}
 
 {{- define "tidemark.toolPod" -}}
@@ -46,7 +46,7 @@ spec:
       activeDeadlineSeconds: {{ mul 23 3600 }}
       template:
         metadata:
-          labels: {app: {{ $name }}-backup}
+          labels: {tidemark-tool: {{ $name }}-backup}
         spec:
           restartPolicy: Never
           {{- include "tidemark.toolPod" $ | nindent 10 }}
@@ -82,10 +82,10 @@ spec:
   # Two pods on different machines could not both mount the claim.
   strategy: {type: Recreate}
   selector:
-    matchLabels: {app: {{ $name }}-restore}
+    matchLabels: {tidemark-tool: {{ $name }}-restore}
   template:
     metadata:
-      labels: {app: {{ $name }}-restore}
+      labels: {tidemark-tool: {{ $name }}-restore}
     spec:
       {{- include "tidemark.toolPod" $ | nindent 6 }}
       containers:
