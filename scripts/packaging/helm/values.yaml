@@ -9,8 +9,8 @@ imagePullSecrets: []
 
 # The number of nodes: 1 for a standalone server, or up to 30. It takes 3 to tolerate the failure of any one.
 replicas: 3
-# The pods that you have decommissioned, such as [tidemark-3]. An upgrade that lowers `replicas` fails unless
-# every pod that it would remove is listed here.
+# The pods that you have decommissioned, such as [tidemark-3]. An upgrade or installation fails if `replicas`
+# leaves out a pod, or the volume of one, that is not listed here.
 decommissioned: []
 
 # The cores of each node. Its pod requests as many CPUs.

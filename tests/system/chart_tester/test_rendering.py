@@ -182,6 +182,17 @@ class Rendering(unittest.TestCase):
         template({"decommissioned": ["tidemark-3", "tidemark-4"]}, live)
         template({"replicas": 6}, live)
 
+    def test_new_release_accounts_for_the_volumes_of_an_earlier_one(self) -> None:
+        claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
+        claims = [claim | {"metadata": {"name": f"data-tidemark-{it}"}} for it in range(30)]
+        self.check_error({"replicas": 1}, "would remove tidemark-1", claims[:3])
+        self.check_error({}, "would remove tidemark-29", [*claims[:3], claims[29]])
+        self.check_error({}, "install with replicas: 1", claims[:1])
+        template({"decommissioned": ["tidemark-3"]}, claims[:4])
+        template({"replicas": 30}, claims)
+        template({"replicas": 1}, claims[:1])
+        template({}, [claims[0], *render({"replicas": 1}).values()])
+
     def test_upgrade_never_changes_a_secret(self) -> None:
         installed = render(WITH_SECRET)
         live, secret = installed.values(), installed["Secret/tidemark"]

@@ -75,15 +75,30 @@ Renders nothing. Messages never include a secret.
   {{- end }}
 {{- end }}
 
-{{- with include "tidemark.live" (list . "apps/v1" "StatefulSet" $name) | fromJson }}
-  {{- range $ordinal := untilStep (int $values.replicas) (int .spec.replicas) 1 }}
-    {{- $pod := printf "%s-%d" $name $ordinal }}
-    {{- if not (has $pod ($values.decommissioned | default list)) }}
-      {{- fail (cat "lowering replicas would remove" $pod "with its data. Decommission its node, and then"
-        "list it in decommissioned; see docs/containers.md#change-the-number-of-nodes") }}
-    {{- end }}
+{{- /* The claims outlive `helm uninstall` and `kubectl scale`. The schema allows at most 30 nodes. */}}
+{{- $nodes := include "tidemark.live" (list . "apps/v1" "StatefulSet" $name) | fromJson }}
+{{- $claimed := list }}
+{{- range $ordinal := until (int (max 30 (dig "spec" "replicas" 0 $nodes))) }}
+  {{- $pod := printf "%s-%d" $name $ordinal }}
+  {{- $claim := include "tidemark.live" (list $ "v1" "PersistentVolumeClaim" (print "data-" $pod))
+    | fromJson }}
+  {{- if $claim }}
+    {{- $claimed = append $claimed $ordinal }}
   {{- end }}
+  {{- $exists := or $claim (lt $ordinal (int (dig "spec" "replicas" 0 $nodes))) }}
+  {{- $kept := lt $ordinal (int $values.replicas) }}
+  {{- if and $exists (not $kept) (not (has $pod ($values.decommissioned | default list))) }}
+    {{- fail (cat "this value of replicas would remove" $pod "with its data in" (printf "data-%s." $pod)
+      "Raise replicas, or decommission its node and then list it in decommissioned;"
+      "see docs/containers.md#change-the-number-of-nodes") }}
+  {{- end }}
+{{- end }}
+{{- if and (not $nodes) (deepEqual $claimed (list 0)) (gt (int $values.replicas) 1) }}
+  {{- fail (cat "only" (printf "data-%s-0" $name) "exists, and a standalone server refuses to start with a"
+    "list of nodes: install with replicas: 1, and then raise it in an upgrade") }}
+{{- end }}
 
+{{- with $nodes }}
   {{- /* Nodes that restart with another shared secret cannot reach those that have not restarted yet. */}}
   {{- $next := $values.existingSecret | default $name }}
   {{- range (first .spec.template.spec.containers).env }}
