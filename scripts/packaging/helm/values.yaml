@@ -34,6 +34,8 @@ secret:
   adminPassword: ""
 
 # More variables for the nodes, such as INFLUXDB_DB: metrics, or TIDEMARK_COORDINATOR_QUERY_TIMEOUT: 60s.
+# Quote numbers and booleans. The values are visible in the StatefulSet, so take a password from a
+# Secret: INFLUXDB_USER_PASSWORD: {secretKeyRef: {name: logins, key: telegraf}}.
 env: {}
 
 # Which machines may run the pods, including those for backups. Both have the format of a pod's spec.

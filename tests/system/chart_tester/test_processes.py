@@ -14,7 +14,7 @@ BACKUP: Json = {"schedule": "0 3 * * *", "claim": "backups"}
 VALUES: Json = WITH_SECRET | {
     "cores": 2,
     "memory": "256Mi",
-    "env": {"INFLUXDB_DB": "metrics", "INFLUXDB_USER": "$(POD_NAME)", "INFLUXDB_USER_PASSWORD": 12345678},
+    "env": {"INFLUXDB_DB": "metrics", "INFLUXDB_USER": "$(POD_NAME)", "INFLUXDB_USER_PASSWORD": "01234567"},
     "backup": BACKUP,
 }
 
@@ -34,7 +34,7 @@ class Processes(unittest.TestCase):
             release.wait_for_probe(0, probe)
         self.assertEqual(client.request("POST", "/write?db=metrics", "m v=0")[0], 401)
         self.assertIn("authorization failed", pod.query("SHOW DATABASES", "admin", "wrong"))
-        self.assertIn("metrics", pod.query("SHOW DATABASES", "$(POD_NAME)", "12345678"))
+        self.assertIn("metrics", pod.query("SHOW DATABASES", "$(POD_NAME)", "01234567"))
         path = "/write?" + urlencode({"db": "metrics", "consistency": "all", "u": "admin", "p": PASSWORD})
         pod.wait_until(lambda: client.request("POST", path, "m v=42")[0] == 204)
 

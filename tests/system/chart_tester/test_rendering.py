@@ -49,7 +49,10 @@ EVERYTHING: Json = {
     "memory": "9Gi",
     "storage": {"size": "2Ti", "className": "fast"},
     "existingSecret": "123",
-    "env": {"TIDEMARK_HTTP_MAX_BODY_SIZE": 50_000_000, "TIDEMARK_MONITOR_STORE_ENABLED": True},
+    "env": {
+        "TIDEMARK_HTTP_MAX_BODY_SIZE": "50000000",
+        "INFLUXDB_USER_PASSWORD": {"secretKeyRef": {"name": "logins", "key": "telegraf"}},
+    },
     "nodeSelector": {"disk": "nvme"},
     "tolerations": [{"key": "database", "operator": "Exists"}],
     "backup": TO_S3
@@ -155,6 +158,9 @@ class Rendering(unittest.TestCase):
         check(WITH_SECRET | {"secret": secret | {"adminPassword": "a\n"}}, "line break")
         check(WITH_SECRET | {"secret": secret | {"adminPassword": 1234}}, "adminPassword.*string")
         check({"env": {"logging.level": "debug"}}, "not a variable's name")
+        for value in [342391, 1.1, False]:
+            check({"env": {"INFLUXDB_DB": value}}, "env.INFLUXDB_DB must be a string: put it in quotes")
+        check({"env": {"INFLUXDB_DB": {"secretKeyRef": {"name": "logins"}}}}, "key")
         check({"env": {"INFLUXDB_ENGINE_CORES": 4}}, "set cores instead")
         check({"env": {"TIDEMARK_HTTP_HTTPS_ENABLED": True}}, "the probes need plain HTTP")
         check({"env": {"TIDEMARK_DATA_WAL_DIR": "/wal"}}, "must stay on the pod's volume")

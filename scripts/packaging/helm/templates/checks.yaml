@@ -44,7 +44,7 @@ Renders nothing. Messages never include a secret.
   "HTTP_SHUTDOWN_DRAIN_PERIOD" "the pod's grace period depends on it"
   "(META|DATA|DATA_WAL|HINTED_HANDOFF)_DIR" "the data must stay on the pod's volume"
   "CONFIG_PATH|POD_NAME|MAINTENANCE_MODE" "the chart sets it" }}
-{{- range $variable, $_ := $values.env }}
+{{- range $variable, $value := $values.env }}
   {{- if not (regexMatch "^[A-Z_][A-Z0-9_]*$" $variable) }}
     {{- fail (printf "env.%s is not a variable's name, such as TIDEMARK_LOGGING_LEVEL" $variable) }}
   {{- end }}
@@ -52,6 +52,10 @@ Renders nothing. Messages never include a secret.
     {{- if regexMatch (printf "^(TIDEMARK_|INFLUXDB_)?(%s)$" $pattern) $variable }}
       {{- fail (printf "env.%s cannot be set: %s" $variable $reason) }}
     {{- end }}
+  {{- end }}
+  {{- if not (or (kindIs "string" $value) (kindIs "map" $value)) }}
+    {{- fail (cat (print "env." $variable) "must be a string: put it in quotes, or use --set-string."
+      "Otherwise YAML changes values such as 01234567, 1.10 and no") }}
   {{- end }}
 {{- end }}
 

@@ -67,10 +67,14 @@ spec:
               value: "5s"
             - name: TIDEMARK_ENGINE_CORES
               value: "{{ .Values.cores }}"
-            {{- /* toJson writes large numbers without an exponent. Kubernetes reads $$ as a literal $. */}}
             {{- range $variable, $value := .Values.env }}
             - name: {{ quote $variable }}
-              value: {{ ternary $value (toJson $value) (kindIs "string" $value) | replace "$" "$$" | quote }}
+              {{- if kindIs "string" $value }}
+              {{- /* Kubernetes reads $$ as a literal $. */}}
+              value: {{ replace "$" "$$" $value | quote }}
+              {{- else }}
+              valueFrom: {{ toJson $value }}
+              {{- end }}
             {{- end }}
           ports:
             - {name: http, containerPort: 8086}
