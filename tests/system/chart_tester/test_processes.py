@@ -3,6 +3,7 @@
 import re
 import shlex
 import unittest
+from pathlib import Path
 from urllib.parse import urlencode
 
 from .helm import PASSWORD, WITH_SECRET, Json
@@ -53,10 +54,7 @@ class Processes(unittest.TestCase):
 
     def test_one_node_is_restored_and_grows_to_three(self) -> None:
         values = VALUES | {"replicas": 1, "backup": BACKUP | {"keep": {"last": 1}}}
-        release = Release(self, values)
-        release.start(0)
-        # Unlike the kubelet, a probe on loopback would reach the server that initializes the volume.
-        release.pods[0].wait_until(lambda: release.pods[0].log().count("message=starting") == 2)
+        release = self.start_one_node(values)
         self.write_point(release)
         release.run_backup_job()
         release.run_backup_job()
@@ -97,3 +95,25 @@ class Processes(unittest.TestCase):
         release.start(0)
         release.wait_for_probe(0, "readiness")
         self.drop_and_restore(release, VALUES)
+
+    def start_one_node(self, values: Json) -> Release:
+        release = Release(self, values | {"replicas": 1})
+        release.start(0)
+        # Unlike the kubelet, a probe on loopback would reach the server that initializes the volume.
+        release.pods[0].wait_until(lambda: release.pods[0].log().count("message=starting") == 2)
+        release.wait_for_probe(0, "readiness")
+        return release
+
+    def test_job_prunes_only_the_snapshots_of_its_cluster(self) -> None:
+        production = self.start_one_node(VALUES)
+        staging = self.start_one_node(VALUES | {"backup": BACKUP | {"keep": {"last": 1}}})
+        staging.claims = production.claims
+
+        def back_up_twice(release: Release) -> set[Path]:
+            release.run_backup_job()
+            release.run_backup_job()
+            return set(release.claims.glob("backups/tidemark/snapshots/*.snapshot"))
+
+        before = back_up_twice(production)
+        after = back_up_twice(staging)
+        self.assertEqual((len(before), len(before - after), len(after - before)), (2, 0, 1))

@@ -50,28 +50,22 @@ spec:
         spec:
           restartPolicy: Never
           {{- include "tidemark.toolPod" $ | nindent 10 }}
-          # Pruning starts only after the backup has succeeded.
-          initContainers:
+          containers:
             - name: backup
               {{- include "tidemark.toolContainer" $ | nindent 14 }}
               env: {{- include "tidemark.login" $ | nindent 16 }}
-              # Unlike the Service, these names also lead to a node that is unready because its disk is full.
               args:
-                - tidemarkd
-                - backup
-                - -host={{ include "tidemark.addresses" (list $ 8086) }}
+                - bash
+                - -c
+                {{- /* Kubernetes reads $$ as a literal $. */}}
+                - {{ $.Files.Get "backup.sh" | replace "$" "$$" | toYaml | indent 16 | trim }}
+                - backup.sh
+                # Unlike the Service, these names also reach a node that is unready because its disk is full.
+                - {{ include "tidemark.addresses" (list $ 8086) }}
                 - {{ $repository }}
-          containers:
-            - name: prune
-              {{- include "tidemark.toolContainer" $ | nindent 14 }}
-              args:
-                - tidemarkd
-                - backup
-                - prune
                 {{- range $rule, $value := $keep }}
                 - -keep-{{ $rule }}={{ toJson $value | trimAll "\"" }}
                 {{- end }}
-                - {{ $repository }}
 {{- if .restorePod }}
 ---
 apiVersion: apps/v1
