@@ -61,4 +61,5 @@ backup: {}
   # resources: {requests: {cpu: 100m, memory: 256Mi}}
   #
   # Suspends the backups, and starts an idle pod with access to the repository, in which you can run tools.
+  # A release that is installed with it does not create the database and users that `env` names.
   # restorePod: true

@@ -1,5 +1,6 @@
 """Starts real servers and backup jobs from the rendered chart."""
 
+import json
 import re
 import shlex
 import unittest
@@ -27,6 +28,13 @@ def command_in_manual(pattern: str) -> list[str]:
     return shlex.split(command)
 
 
+def commands_in_section(heading: str) -> list[tuple[str, list[str]]]:
+    """Returns the pod and the command of each `kubectl exec` in a section of the manual."""
+    text = MANUAL.read_text().replace("\\\n", "").split(f"# {heading}\n")[1].split("\n#")[0]
+    found = re.findall(r"kubectl exec (\S+) -- +([^&\n]*)", text.replace("${TEMPORARY:?}", "temporary"))
+    return [(pod, shlex.split(command)) for pod, command in found]
+
+
 class Processes(unittest.TestCase):
     def write_point(self, release: Release) -> None:
         """Checks the probes and the logins, and writes to all replicas."""
@@ -44,7 +52,7 @@ class Processes(unittest.TestCase):
         release.upgrade(values | {"backup": values["backup"] | {"restorePod": True}})
         self.assertTrue(release.objects["CronJob/tidemark-backup"]["spec"]["suspend"])
         release.run_in_restore_pod(*command_in_manual("backup list"))
-        release.run_in_restore_pod(*command_in_manual("restore"))
+        release.run_in_restore_pod(*command_in_manual("restore(?!.*-subscriptions)"))
         self.assertIn(",42]", release.query(0, "SELECT v FROM metrics..m"))
 
     def wait_until_replicated(self, release: Release) -> None:
@@ -117,3 +125,32 @@ class Processes(unittest.TestCase):
         before = back_up_twice(production)
         after = back_up_twice(staging)
         self.assertEqual((len(before), len(before - after), len(after - before)), (2, 0, 1))
+
+    def test_lost_cluster_is_rebuilt_as_the_manual_says(self) -> None:
+        lost = self.start_one_node(VALUES)
+        for statement in [
+            "ALTER RETENTION POLICY autogen ON metrics DURATION 7d",
+            "CREATE RETENTION POLICY month ON metrics DURATION 30d REPLICATION 1 DEFAULT",
+            "CREATE TOKEN deploy FOR admin",
+        ]:
+            self.assertNotIn("error", lost.query(0, statement))
+        self.write_point(lost)
+        # Nothing is written from here on, so the subscriber gets no request.
+        subscriber = lost.addresses["tidemark-2", 8086]
+        subscribe = f"CREATE SUBSCRIPTION s ON metrics.month DESTINATIONS ALL 'http://{subscriber}'"
+        self.assertNotIn("error", lost.query(0, subscribe))
+        lost.run_backup_job()
+
+        new = self.start_one_node(VALUES | {"backup": BACKUP | {"restorePod": True}})
+        new.claims = lost.claims
+        self.assertNotIn("metrics", new.query(0, "SHOW DATABASES"))
+        for pod, words in commands_in_section("Rebuild a lost cluster"):
+            if pod == "deployment/tidemark-restore":
+                new.run_in_restore_pod(*words)
+            else:
+                result = new.pods[0].execute(words[0], "-port", str(new.pods[0].port), *words[1:])
+                self.assertEqual(result.returncode, 0, result.stdout)
+        for shown in ["RETENTION POLICIES ON metrics", "USERS", "TOKENS", "SUBSCRIPTIONS"]:
+            actual, expected = (json.loads(it.query(0, f"SHOW {shown}"))["results"][0] for it in [new, lost])
+            self.assertCountEqual(actual["series"][0]["values"], expected["series"][0]["values"])
+        self.assertIn(",42]", new.query(0, "SELECT v FROM metrics..m"))

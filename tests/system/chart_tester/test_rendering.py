@@ -51,7 +51,7 @@ EVERYTHING: Json = {
     "existingSecret": "123",
     "env": {
         "TIDEMARK_HTTP_MAX_BODY_SIZE": "50000000",
-        "INFLUXDB_USER_PASSWORD": {"secretKeyRef": {"name": "logins", "key": "telegraf"}},
+        "TIDEMARK_HTTP_SHARED_SECRET": {"secretKeyRef": {"name": "logins", "key": "jwt"}},
     },
     "nodeSelector": {"disk": "nvme"},
     "tolerations": [{"key": "database", "operator": "Exists"}],
@@ -198,6 +198,16 @@ class Rendering(unittest.TestCase):
         template({"replicas": 30}, claims)
         template({"replicas": 1}, claims[:1])
         template({}, [claims[0], *render({"replicas": 1}).values()])
+
+    def test_restore_pod_neither_initializes_new_nodes_nor_restarts_running_ones(self) -> None:
+        names = ["DB", "USER", "USER_PASSWORD", "READ_USER", "WRITE_USER_PASSWORD"]
+        values = {"env": {f"INFLUXDB_{it}": "x" for it in names}}
+        restoring = values | {"backup": TO_CLAIM | {"restorePod": True}}
+        key = "StatefulSet/tidemark"
+        running, new = render(values), render(restoring)
+        self.assertEqual(new[key], render({})[key])
+        self.assertEqual(render(restoring, new.values())[key], new[key])
+        self.assertEqual(render(restoring, running.values())[key], running[key])
 
     def test_upgrade_never_changes_a_secret(self) -> None:
         installed = render(WITH_SECRET)

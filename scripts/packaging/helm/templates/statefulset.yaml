@@ -1,5 +1,23 @@
 {{- /* Kubernetes rejects changes to serviceName, podManagementPolicy, selector and volumeClaimTemplates. */}}
 {{- $name := include "tidemark.name" . }}
+{{- /*
+A restore keeps existing objects, so nodes that are installed for one must not create a database or users.
+Running nodes keep the variables that they have, because a change would restart them.
+*/}}
+{{- $env := deepCopy (.Values.env | default dict) }}
+{{- if (.Values.backup | default dict).restorePod }}
+  {{- $running := dict }}
+  {{- with include "tidemark.live" (list . "apps/v1" "StatefulSet" $name) | fromJson }}
+    {{- range (first .spec.template.spec.containers).env }}
+      {{- $_ := set $running .name true }}
+    {{- end }}
+  {{- end }}
+  {{- range keys $env }}
+    {{- if and (regexMatch "^INFLUXDB_(DB|(READ_|WRITE_)?USER(_PASSWORD)?)$" .) (not (hasKey $running .)) }}
+      {{- $_ := unset $env . }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- $secret := include "tidemark.secretName" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -67,7 +85,7 @@ spec:
               value: "5s"
             - name: TIDEMARK_ENGINE_CORES
               value: "{{ .Values.cores }}"
-            {{- range $variable, $value := .Values.env }}
+            {{- range $variable, $value := $env }}
             - name: {{ quote $variable }}
               {{- if kindIs "string" $value }}
               {{- /* Kubernetes reads $$ as a literal $. */}}
