@@ -216,32 +216,53 @@ test(
   }),
 )
 
+/**
+ * Starts a query whose response exceeds the socket buffers, so that it runs until it is read on any machine.
+ * Returns the response and the query's row. The page may also list other queries, such as its own.
+ */
+async function startUnreadQuery(alias) {
+  await server.query('CREATE DATABASE slow')
+  await server.write(
+    'slow',
+    Array.from({ length: 2000 }, (_, at) => `text s="${'ab'.repeat(300)}" ${at + 1}`).join('\n'),
+  )
+  const q = `SELECT s AS ${alias} FROM ${Array(40).fill('text').join(', ')}`
+  const unread = await fetch(server.url + 'query', {
+    method: 'POST',
+    headers: { 'Accept-Encoding': 'identity' },
+    body: new URLSearchParams({ q, db: 'slow', chunked: 'true' }),
+  })
+  const section = page.locator('section', { has: page.getByRole('heading', { name: 'Running queries' }) })
+  return { unread, row: section.getByRole('row').filter({ hasText: `SELECT s AS ${alias} ` }) }
+}
+
 test(
   'a running query is listed and can be killed',
   withPage(async () => {
     await page.goto(server.url + 'ui/#queries')
     await page.getByText('No running queries').waitFor()
     await page.getByText('SHOW RETENTION POLICIES ON').first().waitFor()
-    await server.query('CREATE DATABASE slow')
-    await server.write(
-      'slow',
-      Array.from({ length: 2000 }, (_, at) => `text s="${'ab'.repeat(300)}" ${at + 1}`).join('\n'),
-    )
-    // The response exceeds the socket buffers, so the query runs until it is read on any machine.
-    const q = `SELECT s FROM ${Array(40).fill('text').join(', ')}`
-    const body = new URLSearchParams({ q, db: 'slow', chunked: 'true' })
-    const unread = await fetch(server.url + 'query', {
-      method: 'POST',
-      headers: { 'Accept-Encoding': 'identity' },
-      body,
-    })
-    await page.getByRole('button', { name: 'Kill query' }).first().waitFor()
-    await page.locator('.sender').getByText('127.0.0.1').first().waitFor()
+    const { unread, row } = await startUnreadQuery('message')
+    await row.locator('.sender').getByText('127.0.0.1').waitFor()
     await screenshot(page, 'queries')
-    await page.getByRole('button', { name: 'Kill query' }).first().click()
+    await row.getByRole('button', { name: 'Kill query' }).click()
     await confirm()
     await page.getByText('No running queries').waitFor()
     assert.match((await unread.text()).slice(-200), /query interrupted/)
+  }),
+)
+
+test(
+  'a finished query cannot be killed while it stays listed',
+  withPage(async () => {
+    const { unread, row } = await startUnreadQuery('finished')
+    await row.getByRole('button', { name: 'Kill query', disabled: false }).waitFor()
+    // The row stays until the page's clock moves on.
+    const now = await page.evaluate(() => Date.now())
+    await page.evaluate(now => (Date.now = () => now), now)
+    await unread.body.cancel()
+    await row.getByRole('button', { name: 'Kill query', disabled: true }).waitFor()
+    await page.reload()
   }),
 )
 

@@ -45,8 +45,12 @@ type Query = Sender & {
   ms: number
   memory: number
   isKilled: boolean
+}
+
+type ListedQuery = Query & {
   /** When a poll last listed the query as running, in Unix milliseconds. */
   lastSeen: number
+  hasFinished: boolean
 }
 
 /**
@@ -56,7 +60,7 @@ type Query = Sender & {
 const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', db))
 
 /** Lists running queries. Memory usage is available only to admins. */
-async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
+async function runningQueries(): Promise<Query[]> {
   if (session.value?.admin) {
     const entries = await fromAllNodes<
       Sender & { id: number; text: string; database: string; ns: number; memory: number; killed: boolean }
@@ -90,18 +94,18 @@ async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
 }
 
 function RunningQueries() {
-  const [visible, setVisible] = useState<Query[]>([])
+  const [visible, setVisible] = useState<ListedQuery[]>([])
   const [error, setError] = useState('')
-  const previous = useRef<Query[]>([])
+  const previous = useRef<ListedQuery[]>([])
   usePolling(RUNNING_POLL_INTERVAL_MS, async () => {
     try {
       const now = Date.now()
       const running = (await runningQueries())
         .filter(({ text }) => text && !/^SHOW (FULL )?QUERIES$/.test(text))
-        .map(entry => ({ ...entry, lastSeen: now }))
+        .map(entry => ({ ...entry, lastSeen: now, hasFinished: false }))
       const isSame = (a: Query, b: Query) => a.id === b.id && a.host === b.host
       const retained = previous.current
-        .map(old => running.find(entry => isSame(entry, old)) ?? old)
+        .map(old => running.find(entry => isSame(entry, old)) ?? { ...old, hasFinished: true })
         .filter(entry => now - entry.lastSeen < FINISHED_VISIBLE_MS)
       previous.current = [...retained, ...running.filter(entry => !retained.some(old => isSame(old, entry)))]
       setVisible(previous.current)
@@ -110,7 +114,6 @@ function RunningQueries() {
       setError((error as Error).message)
     }
   })
-  const latestSeen = Math.max(0, ...visible.map(entry => entry.lastSeen))
   async function killQuery({ id, host, text: statement }: Query) {
     const kill = `KILL QUERY ${id}` + (session.value!.nodes > 1 ? ` ON ${JSON.stringify(host)}` : '')
     if (!(await askConfirmation('Kill query?', `${kill}\n\n-- ${statement}`, { isDestructive: true }))) return
@@ -149,7 +152,7 @@ function RunningQueries() {
               {visible.map(entry => (
                 <tr
                   key={entry.host + entry.id}
-                  class={entry.lastSeen < latestSeen || entry.isKilled ? 'off' : ''}
+                  class={entry.hasFinished || entry.isKilled ? 'off' : ''}
                 >
                   <td class="n">{formatDuration(entry.ms)}</td>
                   {session.value!.nodes > 1 && <td>{entry.host}</td>}
@@ -164,7 +167,7 @@ function RunningQueries() {
                     {session.value!.admin && canModify.value && (
                       <button
                         class="ghost bad"
-                        disabled={entry.lastSeen < latestSeen || entry.isKilled}
+                        disabled={entry.hasFinished || entry.isKilled}
                         onClick={() => killQuery(entry)}
                       >
                         Kill query
