@@ -48,13 +48,6 @@ use_sysroot() {
         "$2" --sysroot="$sysroot" -B "$sysroot/usr/lib64" -L "$sysroot/usr/lib64" -L "$sysroot/lib64"
         -nostdinc -isystem "$("$2" -print-file-name=include)" -isystem "$sysroot/usr/include"
     )
-    # glibc has a wrapper for this system call only since 2.30.
-    "${command[@]}" -O2 -fPIC -fvisibility=hidden -c -o "$sysroot/gettid.o" -x c - <<'C'
-#include <sys/syscall.h>
-#include <unistd.h>
-pid_t gettid(void) { return syscall(SYS_gettid); }
-C
-    command+=(-Xlinker "$sysroot/gettid.o")
     printf '#!/bin/bash\nexec %s "$@"\n' "${command[*]@Q}" >"$compiler"
     chmod +x "$compiler"
     triple=${triple//-/_}

@@ -43,8 +43,8 @@ fn available_threads(wanted: usize) -> usize {
     let gate = RwLock::new(());
     let wait = || {
         drop(gate.read());
-        // SAFETY: the call takes no arguments.
-        unsafe { libc::gettid() }
+        // SAFETY: the call takes no arguments. glibc has a wrapper for it only since 2.30.
+        unsafe { libc::syscall(libc::SYS_gettid) }
     };
     let ids: Vec<_> = thread::scope(|scope| {
         let closed = gate.write();

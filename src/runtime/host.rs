@@ -86,9 +86,9 @@ pub(crate) fn deprioritize_thread() {
         if libc::sched_getaffinity(libc::getpid(), bytes, &mut cpus) == 0 {
             libc::sched_setaffinity(0, bytes, &cpus);
         }
-        // The process may have been started with an even higher nice value.
+        // The process may have been started with an even higher nice value. On Linux, 0 is this thread.
         let nice = libc::getpriority(libc::PRIO_PROCESS, 0).max(AUXILIARY_NICE);
-        libc::setpriority(libc::PRIO_PROCESS, libc::gettid() as libc::id_t, nice);
+        libc::setpriority(libc::PRIO_PROCESS, 0, nice);
     }
 }
 
