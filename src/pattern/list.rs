@@ -14,12 +14,21 @@ pub(crate) enum Case {
     Ignored,
 }
 
+/// The characters that `.` matches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dot {
+    /// All but a line break.
+    InLine,
+    Any,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct List {
     bytes: Vec<u8>,
     /// Ranges of `bytes`, whose contents are sorted and distinct. Never empty.
     items: Vec<Range<u32>>,
     case: Case,
+    dot: Dot,
     /// Whether a match can begin at a byte of this value.
     may_begin: [bool; 256],
 }
@@ -47,7 +56,7 @@ pub(crate) fn list_length(pattern: &[u8]) -> usize {
 
 impl List {
     /// Parses text that [`list_length`] accepts. Returns `None` if it needs Unicode's case folding.
-    pub(crate) fn new(pattern: &str, case: Case) -> Option<Self> {
+    pub(crate) fn new(pattern: &str, case: Case, dot: Dot) -> Option<Self> {
         if u32::try_from(pattern.len()).is_err() || case == Case::Ignored && !pattern.is_ascii() {
             return None;
         }
@@ -75,7 +84,7 @@ impl List {
                 _ => may_begin.fill(true),
             }
         }
-        Some(Self { bytes, items, case, may_begin })
+        Some(Self { bytes, items, case, dot, may_begin })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -119,7 +128,9 @@ impl List {
                 if at == text.len() {
                     follow(END, 0);
                 }
-                if let Some(char) = first_char(&text[at..]).filter(|char| *char != '\n') {
+                if let Some(char) =
+                    first_char(&text[at..]).filter(|char| *char != '\n' || self.dot == Dot::Any)
+                {
                     follow(ANY, char.len_utf8());
                 }
             }

@@ -8,7 +8,7 @@ use regex_syntax::ast::Ast;
 use regex_syntax::ast::parse::Parser;
 
 use crate::limits::{Limits, syntax_bytes};
-use crate::list::{Case, List, list_length};
+use crate::list::{Case, Dot, List, list_length};
 use crate::nfa::{self, Run};
 
 #[derive(Debug, Clone)]
@@ -31,15 +31,17 @@ impl Split {
     /// Returns `None` if the pattern is invalid or has another form, or if its list is shorter than
     /// `list_bytes_min`. A list of whole texts may have any length.
     pub(crate) fn new(pattern: &str, list_bytes_min: usize, mut limits: Limits) -> Option<Self> {
-        let (flags, case) =
-            if pattern.starts_with("(?i)") { ("(?i)", Case::Ignored) } else { ("", Case::Sensitive) };
-        let (before, list, after) = around_longest_list(&pattern[flags.len()..])?;
+        let (rest, dot) = pattern.strip_prefix("(?s)").map_or((pattern, Dot::InLine), |it| (it, Dot::Any));
+        let (rest, case) =
+            rest.strip_prefix("(?i)").map_or((rest, Case::Sensitive), |it| (it, Case::Ignored));
+        let flags = &pattern[..pattern.len() - rest.len()];
+        let (before, list, after) = around_longest_list(rest)?;
         if (before, after) != ("^", "$")
             && (list.len() < list_bytes_min || !is_sequence(before, after, limits))
         {
             return None;
         }
-        let list = List::new(list, case)?;
+        let list = List::new(list, case, dot)?;
         let before = match before {
             "" if list.is_anchored() => Side::Edge,
             "" | ".*" => Side::Anything,

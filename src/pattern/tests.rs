@@ -26,6 +26,7 @@ fn list_of_5000_hosts_takes_little_more_than_its_text() {
     check(format!("^.*@(?:{list}):[0-9]+$"), "a@%:80", "a@%:");
     check(format!("(?i)^a({})", list.to_uppercase()), "A%", "%");
     check(format!("^{}$", list.replace('|', "$|^")), "%", "a%");
+    check(format!("(?s)^(?:{unescaped})$"), "%", "%\n");
     check(unescaped, "a%b", "");
 }
 
@@ -56,7 +57,7 @@ fn pattern() -> impl Strategy<Value = String> {
     };
     let items = vec(words(r"a a a b b K s é . \. \| \\ \$ \< ] } ^ $", 3), 1..6);
     let group = select(vec![("(", ")"), ("(?:", ")"), ("((", "))"), ("", "")]);
-    (words("(?i)", 1), side(), group, items, side()).prop_map(
+    (words("(?i) (?s)", 2), side(), group, items, side()).prop_map(
         |(flags, before, (open, close), items, after)| {
             format!("{flags}{before}{open}{}{close}{after}", items.join("|"))
         },

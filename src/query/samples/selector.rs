@@ -93,8 +93,8 @@ impl LabelMatcher {
 pub(super) struct LabelTester<'a> {
     selector: &'a Selector,
     context: &'a QueryContext,
-    /// By matcher, its pattern with a `.` that also matches a line break, as in Prometheus. That flag keeps
-    /// long lists from being compiled compactly, so it is used only for values that need it.
+    /// By matcher, its pattern with a `.` that also matches a line break, as in Prometheus. Only a value
+    /// with edits can need it, so it is compiled on first use.
     multiline: RefCell<BTreeMap<usize, (Pattern, Reservation<QueryContext>)>>,
 }
 

@@ -430,10 +430,12 @@ fn edited_label_that_sorts_first_leaves_the_other_metrics_streaming() {
 
 #[test]
 fn long_list_matches_a_label_that_has_edits() {
-    let all = ["a\nb", "h7.example.com"].map(|host| series(&[("__name__", "m"), ("host", host)], [(1, 1.0)]));
+    let all = ["a\nb", "h7\nexample.com", "h7.example.com"];
+    let all = all.map(|host| series(&[("__name__", "m"), ("host", host)], [(1, 1.0)]));
     let (_node, client) = start("", &all);
-    let hosts = Vec::from_iter((0..10_000).map(|at| format!(r"h{at}\.example\.com")));
-    check(&client, &[query(&[(MATCHES, "host", &format!("({})", hosts.join("|")))])], &[&all[1..]]);
+    let hosts = format!("({})", Vec::from_iter((0..10_000).map(|at| format!("h{at}.example.com"))).join("|"));
+    check(&client, &[query(&[(MATCHES, "host", &hosts)])], &[&all[1..]]);
+    check(&client, &[query(&[(MATCHES, "host", &hosts.replace('.', r"\."))])], &[&all[2..]]);
 }
 
 #[test]
