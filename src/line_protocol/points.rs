@@ -160,8 +160,8 @@ impl Points {
         let mut names = labels.iter().map(|(name, _)| *name).chain([metric]);
         let unstorable = names.find(|name| !label::is_storable(name));
         let unstorable = unstorable.map(|name| (name, "has a line break or ends with a backslash"));
-        let reserved = labels.iter().find(|(name, _)| name.starts_with(label::EDITS_PREFIX));
-        if let Some((name, problem)) = unstorable.or(reserved.map(|(name, _)| (*name, "is reserved"))) {
+        let reserved = label::conflict_with_edits(labels).map(|name| (name, "is reserved"));
+        if let Some((name, problem)) = unstorable.or(reserved) {
             let name = String::from_utf8_lossy(&name[..name.len().min(QUOTED_NAME_BYTES_MAX)]);
             let reason = format!("the name {name:?} {problem}: relabel it");
             let key = series_key::escape_measurement(&label::stored_form(metric));

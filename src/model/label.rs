@@ -11,6 +11,7 @@
 //! ```
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 /// The key of the tag with a label's edits is this prefix and the label's name. Prometheus reserves names
 /// that begin with two underscores.
@@ -71,6 +72,19 @@ pub fn restore(stored: &[u8], stored_edits: &[u8]) -> Option<Vec<u8>> {
     value.extend_from_slice(rest);
     value.resize(value.len() + backslashes.len(), b'\\');
     (edits(&value) == stored_edits && *stored_form(&value) == *stored).then_some(value)
+}
+
+/// Returns the name of a label that begins with [`EDITS_PREFIX`] and would not be read back as it is: it
+/// would pass for another label's edits, take their place, or need edits of its own.
+pub fn conflict_with_edits<'a>(labels: &[(&'a [u8], &'a [u8])]) -> Option<&'a [u8]> {
+    if !labels.iter().any(|(name, _)| name.starts_with(EDITS_PREFIX)) {
+        return None;
+    }
+    let values = BTreeMap::from_iter(labels.iter().copied());
+    labels.iter().filter(|(_, value)| !value.is_empty()).find_map(|&(name, value)| {
+        let other = values.get(name.strip_prefix(EDITS_PREFIX)?).copied().unwrap_or_default();
+        (!is_storable(value) || !is_storable(other) || restore(other, value).is_some()).then_some(name)
+    })
 }
 
 #[cfg(test)]

@@ -63,13 +63,15 @@ impl Matcher {
 struct LabelMatcher {
     name: Vec<u8>,
     matcher: Matcher,
-    /// The matcher applied to the stored tag. `None` for `_name`, which in a filter is the measurement.
+    /// The matcher applied to the stored tag. `None` for `_name`, which in a filter is the measurement, and
+    /// for a tag that may hold edits instead of a label.
     filter: Option<TagFilter>,
 }
 
 impl LabelMatcher {
     fn new(name: Vec<u8>, matcher: Matcher) -> Self {
-        let filter = (name != TagFilter::MEASUREMENT).then(|| match &matcher.values {
+        let is_tag = name != TagFilter::MEASUREMENT && edited_label(&name).is_none();
+        let filter = is_tag.then(|| match &matcher.values {
             Values::Pattern(pattern) => regex_filter(&pattern.0, name.clone(), matcher.is_negated),
             Values::Listed(values) => {
                 let filters = values.iter().map(|value| listed_filter(&name, value, matcher.is_negated));

@@ -380,18 +380,32 @@ fn label_with_the_name_of_the_measurement_filter_is_matched() {
 
 #[test]
 fn name_that_cannot_be_stored_is_refused_alone() {
-    let labels: [&[_]; 4] = [
+    let labels: [&[_]; 6] = [
         &[("__name__", "m")],
         &[("__name__", "m\\")],
         &[("__name__", "m"), ("a\nb", "1")],
         &[("__name__", "m"), ("__tidemark_a", "b")],
+        &[("__name__", "m"), ("__tidemark_a", "x\\")],
+        &[("__name__", "m"), ("__tidemark_a", "x"), ("a", "\\")],
     ];
     let all = labels.map(|labels| series(labels, [(1, 1.0)]));
     let (_node, client) = start("", &[]);
     let body = compressed(&SeriesList { series: all.to_vec() });
     let reply = client.request("POST", "/api/v1/prom/write?db=prom", &[], &body);
-    assert!(reply.status == 400 && reply.body.contains("backslash: relabel it dropped=3"), "{reply:?}");
+    assert!(reply.status == 400 && reply.body.contains("backslash: relabel it dropped=5"), "{reply:?}");
     check(&client, &[query(&[]), query(&[(EQUAL, "__name__", "m\\")])], &[&all[..1], &[]]);
+}
+
+#[test]
+fn label_with_the_prefix_of_edits_is_an_ordinary_label() {
+    let labels: [&[_]; 2] =
+        [&[("__name__", "m"), ("__tidemark_a", "web"), ("a", "1")], &[("__name__", "m"), ("a", "C:\\")]];
+    let all = labels.map(|labels| series(labels, [(1, 1.0)]));
+    let (_node, client) = start("", &all);
+    check(&client, &[query(&[(MATCHES, "__tidemark_a", ".+")])], &[&all[..1]]);
+    check(&client, &[query(&[(EQUAL, "__tidemark_a", "")])], &[&all[1..]]);
+    check(&client, &[query(&[(EQUAL, "__tidemark_a", "b")])], &[&[]]);
+    check(&client, &[query(&[(NOT_EQUAL, "a", "C:")])], &[&all]);
 }
 
 #[test]
