@@ -92,7 +92,7 @@ pub enum Command {
         version: Version,
         target: DropTarget,
     },
-    /// Like `Drop`, but without a version. Logged by release 7031218 and earlier, like `DropRetentionPolicy`
+    /// Like `Drop`, but without a version. Logged by release 0.1.1 and earlier, like `DropRetentionPolicy`
     /// and `DropShard`.
     DropDatabase {
         name: String,
@@ -394,7 +394,7 @@ pub enum Command {
     RecordRepository {
         place: RepositoryPlace,
     },
-    /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
+    /// `StartDelete` as logged by release 0.1.1 and earlier. It accepts any coordinator, and does not raise
     /// `last_delete`.
     LegacyStartDelete {
         version: Version,

@@ -90,12 +90,12 @@ impl Feature {
     /// Returns the lowest feature level that has this feature.
     pub const fn level(self) -> u32 {
         match self {
-            // Release 7031218 has level 0. `cluster recover` raises that to 2, so released logs have commands
+            // Release 0.1.1 has level 0. `cluster recover` raises that to 2, so released logs have commands
             // that ran at this level, and it cannot be merged into the next.
             Self::Operations => 2,
-            // Release b23b4cde.
+            // Release 0.1.2.
             Self::ExtendedScans | Self::SchemaChanges | Self::SchemaLeases => 4,
-            // Release 992af534.
+            // Release 0.2.0.
             Self::BoundCommands
             | Self::CatchUps
             | Self::DeletePatterns

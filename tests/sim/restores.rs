@@ -52,7 +52,7 @@ enum Sender {
         replace: bool,
     },
     Import,
-    /// A tool of release 7031218.
+    /// A tool of release 0.1.1.
     PreviousRelease,
 }
 

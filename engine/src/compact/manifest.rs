@@ -204,7 +204,7 @@ impl Manifest {
                 file.floor = take_version()?;
             }
             manifest.watermark = match (take_varint(bytes)?, take_varint(bytes)?) {
-                // Release 7031218 saved this if a node gained its first peer during a snapshot.
+                // Release 0.1.1 saved this if a node gained its first peer during a snapshot.
                 (u64::MAX, _) => Version::default(),
                 (timestamp, issuer) => Version::new(timestamp, issuer),
             };

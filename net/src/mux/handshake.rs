@@ -30,7 +30,7 @@ use std::fmt;
 
 use ring::hmac;
 
-/// Protocol versions that this build supports. Release 7031218 has version 1, whose replication differs.
+/// Protocol versions that this build supports. Release 0.1.1 has version 1, whose replication differs.
 const VERSIONS: std::ops::RangeInclusive<u16> = 2..=2;
 
 const MAGIC: &[u8; 8] = b"TIDEMARK";

@@ -1,7 +1,7 @@
 //! Plans where new shards and replicas go, and creates planned shard groups.
 //!
 //! The proposer plans, and the log carries the result, so nodes of different releases cannot disagree about
-//! it. Logs of release 7031218 hold the requests instead. Their replay needs the algorithms of that release,
+//! it. Logs of release 0.1.1 hold the requests instead. Their replay needs the algorithms of that release,
 //! so a new algorithm must be added beside them.
 
 use std::sync::Arc;

@@ -25,7 +25,7 @@ pub use tidemark_engine::data::binary::Malformed;
 
 /// The newest format that this release reads. Metadata without tagged fields is written in an older one.
 pub const FORMAT: u8 = FORMAT_WITH_TAGS;
-/// The last positional format, which servers have written since release b23b4cde.
+/// The last positional format, which servers have written since release 0.1.2.
 pub const FORMAT_WITHOUT_TAGS: u8 = 4;
 const FORMAT_WITHOUT_ADDITIONS: u8 = 3;
 /// The first format that was released. It has no Raft members and no `ShardOwner::slot`, which selects the

@@ -48,7 +48,7 @@ impl MetaStore {
         renewal.expiry_ns(&view.current())
     }
 
-    /// The grantor's clock follows its response, except in release b23b4cde. A node that was cut off thus
+    /// The grantor's clock follows its response, except in release 0.1.2. A node that was cut off thus
     /// catches up with that clock before it versions a delete, or a write at `quorum`.
     async fn request_lease(&self, node: NodeId, applied: u64) -> Option<LeaseResponse> {
         let bytes = self.shared.transport.call(node, RaftRpc::Lease, encode(&applied)).await?;

@@ -213,7 +213,7 @@ mod tests {
         check(history(0, 0, 0), 2, history(3, 500, 600), true);
         check(history(0, 0, 0), 3, history(3, 500, 600), false);
         check(history(0, 0, 0), 2, history(4, 500, 0), false);
-        // A new node has no generation, nor has release b23b4cde.
+        // A new node has no generation, nor has release 0.1.2.
         check(history(0, 0, 0), 0, history(3, 500, 600), false);
         check(history(2, 100, 600), 2, history(0, 0, 0), false);
     }

@@ -12,14 +12,14 @@ use std::cmp::{Reverse, min_by_key};
 use tidemark_engine::binary_struct;
 
 /// A sequence number in the upper half, and a random number that tells concurrent estimates apart. The
-/// default stands for an unknown generation: that of a new node, or of release b23b4cde.
+/// default stands for an unknown generation: that of a new node, or of release 0.1.2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Generation {
     pub(super) id: u64,
 }
 
 impl Generation {
-    /// The generation of a clock that was adopted from release b23b4cde.
+    /// The generation of a clock that was adopted from release 0.1.2.
     pub(crate) const FIRST: Self = Self { id: 1 << 32 };
 
     fn number(self) -> u64 {

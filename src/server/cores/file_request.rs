@@ -14,7 +14,7 @@ pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
     /// Installs a fully received file as the oldest file of its shard. Returns the position for the next
-    /// owner, or `None` if the file cannot be added at `position`. Release 7031218 sends no `import_id`.
+    /// owner, or `None` if the file cannot be added at `position`. Release 0.1.1 sends no `import_id`.
     Install { shard: ShardRef, name: u64, import_id: Option<u64>, position: Option<Box<ImportPosition>> },
     /// Verifies a shard, and adds fully received files to it if there are any. Returns a `RestoreOutcome`.
     Restore { shard: ShardRef, request: Box<RestoreRequest> },

@@ -86,7 +86,7 @@ pub enum Availability {
     Stopping = 2,
 }
 
-/// The value ends a status. Release b23b4cde omits it, and later ones may add values.
+/// The value ends a status. Release 0.1.2 omits it, and later ones may add values.
 impl BinaryCodec for Availability {
     fn put(&self, out: &mut Vec<u8>) {
         out.push(*self as u8);

@@ -20,7 +20,7 @@
 //! the listed files contain all writes before it. `suspect` is optional, and names a node that sent a corrupt
 //! file. `import` is the ID under which all owners record the import, and that request's body is the position
 //! that the previous owner returned, if any. `format` is the newest metadata format that the client reads.
-//! `level` is its feature level. Release b23b4cde sends no `level`, and reads level 4. Earlier releases send
+//! `level` is its feature level. Release 0.1.2 sends no `level`, and reads level 4. Earlier releases send
 //! neither `import` nor `format`, and read format 3. `users=0` leaves out the users and their tokens.
 //! The creation of a durable subscription returns a list of warnings after the ID.
 
@@ -159,7 +159,7 @@ impl Http {
     async fn encode_metadata(&self, head: &Head) -> Result<Vec<u8>> {
         self.cores.catch_up().await;
         let format = version_parameter(head, "format")?;
-        // Release 992af534 takes any value for its own level.
+        // Release 0.2.0 takes any value for its own level.
         let level = version_parameter(head, "level").unwrap_or(Feature::CatchUps.level());
         let mut meta = self.cores.view().current();
         if head.parameters.get("users") == "0" {

@@ -145,7 +145,7 @@ impl FanOut {
     }
 
     /// Waits for this node to apply the deletes that it has missed in `shards`. Only a coordinator that runs
-    /// release b23b4cde, or does not know of them yet, sends such a read.
+    /// release 0.1.2, or does not know of them yet, sends such a read.
     async fn wait_for_deletes(&self, shards: &[ShardRef]) {
         let are_applied = || {
             let missed = self.missed_deletes();

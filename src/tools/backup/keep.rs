@@ -121,7 +121,7 @@ impl Candidate {
             && self.cluster_id == older.cluster_id
             && self.coverage.includes(&older.coverage)
             && self.scope.time.intersect(&older.scope.time) == older.scope.time
-            // Release b23b4cde does not carry the evidence of a loss forward.
+            // Release 0.1.2 does not carry the evidence of a loss forward.
             && (self.latest_loss().is_some() || older.latest_loss().is_none())
             // Without a loss record, nothing shows that a node has left its shards behind.
             && (self.loss.is_some() || older.nodes.iter().all(|node| self.nodes.contains(node)))
@@ -174,7 +174,7 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules, now: i6
         }
     }
     for Loss { before, after, .. } in losses(snapshots) {
-        // A snapshot of release b23b4cde may be the only evidence.
+        // A snapshot of release 0.1.2 may be the only evidence.
         let evidence = snapshots[after].loss.is_none().then_some((after, AFTER_LOSS));
         for (at, reason) in before.into_iter().map(|at| (at, BEFORE_LOSS)).chain(evidence) {
             if !reasons[at].contains(&reason.into()) {
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn last_snapshot_before_a_loss_is_kept() {
-        // A digit names the latest loss. Release b23b4cde wrote `o`, `O` and `F`.
+        // A digit names the latest loss. Release 0.1.2 wrote `o`, `O` and `F`.
         let candidate = |kind: char| {
             let mut it = on("2026-01-01T01");
             match kind {

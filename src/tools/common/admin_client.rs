@@ -102,7 +102,7 @@ impl AdminClient {
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0).into())
     }
 
-    /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
+    /// Returns whether the server runs release 0.1.1 or an earlier one, which has an older metadata format.
     pub(crate) fn is_previous_release(&self) -> Result<bool> {
         let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
         Ok(bytes.first().is_none_or(|format| *format < FORMAT_WITHOUT_TAGS))

@@ -45,7 +45,7 @@ fn layout() -> Layout {
     }
 }
 
-/// Returns whether this is a work directory of release 7031218, which has no marker. That release first
+/// Returns whether this is a work directory of release 0.1.1, which has no marker. That release first
 /// created an empty lock file, and then recorded the id of the target cluster.
 fn is_unmarked(path: &Path, listing: &Listing) -> bool {
     let has_lock = fs::metadata(path.join(LOCK)).is_ok_and(|lock| lock.is_file() && lock.len() == 0);

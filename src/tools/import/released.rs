@@ -1,10 +1,10 @@
-//! Converts the work directories of releases 7031218 and b23b4cde, which have a file for each fact.
+//! Converts the work directories of releases 0.1.1 and 0.1.2, which have a file for each fact.
 //!
 //! ```text
-//! target                        the cluster's ID; b23b4cde gave each further one a subdirectory, cluster-ID
-//! GROUP-GROUP-START.record      a task's result; b23b4cde added -SERVER to the name, and the field types
+//! target                        the cluster's ID; 0.1.2 gave each further one a subdirectory, cluster-ID
+//! GROUP-GROUP-START.record      a task's result; 0.1.2 added -SERVER to the name, and the field types
 //! GROUP-GROUP-START.txt         its skipped values
-//! paused, planned, target-names, import-incomplete     only b23b4cde
+//! paused, planned, target-names, import-incomplete     only 0.1.2
 //! ```
 
 use std::fs;
@@ -48,7 +48,7 @@ pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
                 names: load_or_default(&path.with_file_name("target-names"))?,
                 planned: load_or_default::<(u64, _)>(&path.with_file_name("planned"))?.1,
                 paused: paused.into_iter().map(|(_, policy)| policy).collect(),
-                // 7031218 listed no policies. This log shows a stopped server, where it paused none.
+                // 0.1.1 listed no policies. This log shows a stopped server, where it paused none.
                 may_have_paused: !has("paused") && !has("server.log"),
                 may_have_imported: match has("paused") {
                     true => !has("import-incomplete"),

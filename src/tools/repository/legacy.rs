@@ -1,4 +1,4 @@
-//! A *legacy* backup is a directory that release 7031218 wrote. It counts as a repository's oldest snapshot,
+//! A *legacy* backup is a directory that release 0.1.1 wrote. It counts as a repository's oldest snapshot,
 //! and stays unchanged until it is pruned. It has the layout of a server's data directory:
 //!
 //! ```text

@@ -7,7 +7,7 @@
 //! snapshots/<sequence>-<id>.copy         the same bytes, so that losing one file loses no snapshot
 //! snapshots/<sequence>-<id>.pruned       a removed snapshot, until its files are deleted
 //! files/<group>/<shard>/<hash>.tsm       (files.rs)
-//! `catalogue`, data/                     a backup of release 7031218 (legacy.rs)
+//! `catalogue`, data/                     a backup of release 0.1.1 (legacy.rs)
 //! ```
 //!
 //! Invariant: a snapshot is written after its files are durable, and removed before they are deleted. A
@@ -284,7 +284,7 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
     let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
         legacy::read_metadata(storage, legacy::METADATA_KEY).err().map(|problem| problem.to_string())
     } else {
-        // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
+        // An interrupted first backup leaves these behind. That of release 0.1.1 leaves only `data`.
         let leftovers =
             ["lost+found", FINDER_FILE, LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
         names.retain(|name| !leftovers.contains(&name.as_str()));

@@ -22,7 +22,7 @@ const MAGIC: &[u8; 4] = b"TMBS";
 const FORMAT: u32 = 1;
 
 /// The [`Extension`] is stored as the reason that this shard is missing. No shard has this id, so release
-/// b23b4cde ignores the entry, and can still restore the snapshot.
+/// 0.1.2 ignores the entry, and can still restore the snapshot.
 const EXTENSION_ID: ShardId = ShardId(0);
 
 pub(crate) struct Snapshot {
@@ -39,7 +39,7 @@ pub(crate) struct Snapshot {
     pub shards: BTreeMap<ShardId, Result<StoredShard>>,
     /// The last successful check of each file in the repository.
     pub checks: Vec<FileCheck>,
-    /// `None` if release b23b4cde or an earlier one wrote the snapshot.
+    /// `None` if release 0.1.2 or an earlier one wrote the snapshot.
     pub loss: Option<LossRecord>,
 }
 
@@ -126,7 +126,7 @@ struct Body {
 
 binary_struct!(Body { time, source, scope, meta, stored, missing, checks });
 
-/// What a snapshot records that release b23b4cde does not know.
+/// What a snapshot records that release 0.1.2 does not know.
 #[derive(Serialize, Deserialize)]
 struct Extension {
     #[serde(flatten)]

@@ -451,7 +451,7 @@ fn backup_of_a_cluster_has_the_formats_of_the_last_release() {
     wait_for_three_replicas(&nodes[0]);
     let format = |path: &str| nodes[0].client().request("GET", path, &[], b"").body.as_bytes()[0];
     assert_eq!([format("/move/catalogue"), format("/move/catalogue?format=4")], [3, 4]);
-    // The requests of release 992af534, and of today's tools. This cluster has no tagged fields.
+    // The requests of release 0.2.0, and of today's tools. This cluster has no tagged fields.
     assert_eq!(["/move/catalogue?format=4&level=5", "/move/catalogue?format=5&level=6"].map(format), [4, 4]);
     let repository = Repository::new();
     repository.snapshot(&nodes[0], "-db d");

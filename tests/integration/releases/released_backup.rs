@@ -1,4 +1,4 @@
-//! Tests that a backup directory of release 7031218 works as a repository with one snapshot.
+//! Tests that a backup directory of release 0.1.1 works as a repository with one snapshot.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -21,7 +21,7 @@ struct Migration {
 }
 
 impl Migration {
-    /// Unpacks the killed import of b23b4cde, and lets `edit` change its work directory.
+    /// Unpacks the killed import of 0.1.2, and lets `edit` change its work directory.
     fn new(edit: impl FnOnce(&Path)) -> Self {
         Self::of_release("b23b4cde", edit)
     }
@@ -64,7 +64,7 @@ impl Migration {
     }
 }
 
-/// Rewrites a work directory as release 7031218 wrote it.
+/// Rewrites a work directory as release 0.1.1 wrote it.
 fn downgrade(work: &Path) {
     type Record = ((u64, Vec<((Vec<u8>, u64), (u64, u64))>), ((Vec<String>, Vec<String>), (u64, bool)));
     for (path, bytes) in

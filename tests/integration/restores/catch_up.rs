@@ -119,7 +119,7 @@ fn finish_keeps_the_results_whose_input_has_expired_in_the_source() {
 fn released_tools_can_read_the_metadata_during_a_catch_up() {
     let (node, backup, _) = old_backup(&[("q", &SUM.replace("1h", "2h"))]);
     backup.restore(&node, "").succeeds();
-    // The tools of release b23b4cde send no level.
+    // The tools of release 0.1.2 send no level.
     let state = |path: &str| {
         let url = format!("http://{}/move/catalogue?format=4{path}", node.client().address);
         let output = std::process::Command::new("curl").args(["-s", "--noproxy", "*", &url]).output();

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Node;
 
-/// The ID under which a backup of release 7031218 is listed.
+/// The ID under which a backup of release 0.1.1 is listed.
 pub const RELEASED_ID: &str = "00000000";
 
 pub struct Repository {
@@ -25,7 +25,7 @@ impl Repository {
         Self { path: dir.path().join("repository"), dir }
     }
 
-    /// Unpacks the backup of release 7031218. `tests/released/backup/make` describes its data.
+    /// Unpacks the backup of release 0.1.1. `tests/released/backup/make` describes its data.
     pub fn released() -> Self {
         let repository = Self::new();
         unpack_released("backup/7031218", &repository.path);

@@ -4,7 +4,7 @@
 //! do not wait for the disk. A clean stop replaces it with the clock's last reading.
 //!
 //! A record of the journal is a ceiling, or else a 0 followed by the [`Header`] of the ceilings after it.
-//! Release b23b4cde skips the second kind.
+//! Release 0.1.2 skips the second kind.
 
 use futures_lite::future::or;
 use tidemark_engine::data::binary::{decode_exact, encode};
@@ -29,7 +29,7 @@ const LEAD_NS: u64 = 3_000_000_000;
 /// for the write. A slower disk only delays the watermarks. An idle cluster needs no promises.
 const MARGIN_NS: u64 = 2_000_000_000;
 
-/// The lead of release b23b4cde, which does not record it.
+/// The lead of release 0.1.2, which does not record it.
 const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
 
 /// A smaller change of a [`Header`] is not saved.
@@ -75,7 +75,7 @@ binary_struct!(Boot { id, timestamp });
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Ceiling {
     pub timestamp: u64,
-    /// `None` if release b23b4cde saved the ceiling, or if there is none.
+    /// `None` if release 0.1.2 saved the ceiling, or if there is none.
     header: Option<Header>,
 }
 

@@ -8,7 +8,7 @@
 //! it jumped there instead, its writes would outlive later deletes on other nodes.
 //!
 //! [`RpcMethod::SyncClock`]: the request is a [`Request`]. The response is `None` if the peer's clock is not
-//! set yet, or else its timestamp and [`ClockHistory`]. Release b23b4cde sends only the first field of each.
+//! set yet, or else its timestamp and [`ClockHistory`]. Release 0.1.2 sends only the first field of each.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -229,6 +229,6 @@ mod tests {
         assert!(!check(None, second, 500, 1_000), "a crash");
         assert!(!check(Some(100), first, 500, 1_000), "the same generation");
         assert!(!check(Some(100), second.next(0), 500, 1_000), "a skipped generation");
-        assert!(!check(Some(100), Generation::default(), 500, 1_000), "release b23b4cde");
+        assert!(!check(Some(100), Generation::default(), 500, 1_000), "release 0.1.2");
     }
 }

@@ -160,7 +160,7 @@ async fn confirmed_states(
     join_all(responses.collect()).await.into_iter().flatten().collect()
 }
 
-/// Finishes the moves that release 7031218 started, while a node that is not upgraded keeps the level at 0.
+/// Finishes the moves that release 0.1.1 started, while a node that is not upgraded keeps the level at 0.
 async fn remove_at_level_0(cores: &Cores, nodes: &dyn Nodes, mut batch: Vec<Departure>) {
     let runtime = cores.runtime();
     batch.retain(|it| it.known_since_ns.is_some_and(|ns| runtime.monotonic_ns() >= ns + LEVEL_0_DELAY_NS));

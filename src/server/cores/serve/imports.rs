@@ -43,7 +43,7 @@ impl<D: Disk> Server<D> {
         Ok(position.or(deferred))
     }
 
-    /// Serves the tools of release 7031218, which do not notice that a shard has moved. An owner that starts
+    /// Serves the tools of release 0.1.1, which do not notice that a shard has moved. An owner that starts
     /// to leave after this has succeeded keeps its replica until the other owners have the import.
     pub(super) async fn import_without_id(&self, shard: ShardRef, upload: u64) -> Result<()> {
         let deletes = self.wait_until_ready(shard).await?;
