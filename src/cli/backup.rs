@@ -90,6 +90,12 @@ pub struct PruneArgs {
     /// The same for months.
     #[arg(long, value_name = "N")]
     pub keep_monthly: Option<usize>,
+    /// Apply the `-keep` flags only to the snapshots of the server or cluster at this HTTP address. To fail
+    /// over, list several nodes, separated by commas. Default: prune the snapshots of all clusters.
+    #[arg(long, value_name = "HOST:PORT")]
+    pub host: Option<String>,
+    #[command(flatten)]
+    pub login: Login,
     /// Remove only this snapshot, even if it is corrupt or the last one.
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,

@@ -82,8 +82,11 @@ _tidemark_words() {
         'tidemarkd backup prune -keep-daily') ;;
         'tidemarkd backup prune -keep-weekly') ;;
         'tidemarkd backup prune -keep-monthly') ;;
+        'tidemarkd backup prune -host') ;;
+        'tidemarkd backup prune -username') ;;
+        'tidemarkd backup prune -password') ;;
         'tidemarkd backup prune -snapshot') ;;
-        'tidemarkd backup prune flags') echo '-keep-last -keep-within -keep-daily -keep-weekly -keep-monthly -snapshot -delete-unlisted -dry-run -help' ;;
+        'tidemarkd backup prune flags') echo '-keep-last -keep-within -keep-daily -keep-weekly -keep-monthly -host -username -password -unsafeSsl -snapshot -delete-unlisted -dry-run -help' ;;
         'tidemarkd restore') ;;
         'tidemarkd restore -config') ;;
         'tidemarkd restore -host') ;;

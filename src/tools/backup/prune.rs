@@ -2,14 +2,18 @@
 //!
 //! A file is deleted if a removed snapshot lists it and no other does. That no snapshot lists a file is not
 //! enough, because its snapshot may be lost.
+//!
+//! `-host` limits which snapshots are removed, but not which protect a file: clusters can share files.
 
 use std::collections::{BTreeMap, HashSet};
 
 use tidemark_cli::outln;
-use tidemark_cli::server::PruneArgs;
+use tidemark_cli::server::{Login, PruneArgs};
 
 use super::keep::{Candidate, KeepRules, Loss, loss_after, losses, reasons_to_keep};
 use crate::Result;
+use crate::common::admin_client::AdminClient;
+use crate::common::login::connect;
 use crate::common::server_clock::ServerClock;
 use crate::common::units::{format_size, parse_period};
 use crate::repository::files::{FILES_DIR, is_file_key, is_part_key, verify_file};
@@ -19,6 +23,8 @@ use crate::storage::{Access, Object};
 /// Removes snapshots, and then the files that only they need.
 pub fn prune(args: &PruneArgs) -> Result<bool> {
     let rules = requested_rules(args)?;
+    // Ask the server first, so that no lock is held while it is unreachable.
+    let cluster = requested_cluster(args)?;
     let open = if rules.is_some() { Repository::open } else { Repository::open_even_if_empty };
     let repository = open(&args.dir, if args.dry_run { Access::Read } else { Access::Delete })?;
     let (mut kept, verb) = (repository.entries()?, if args.dry_run { "would remove" } else { "remove" });
@@ -28,7 +34,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             Vec::new()
         }
         (Some(id), _) => vec![select_by_id(&repository, &kept, id, verb)?],
-        (None, Some(rules)) => select_by_rules(&repository, &kept, rules, verb)?,
+        (None, Some(rules)) => select_by_rules(&repository, &kept, rules, cluster, verb)?,
         (None, None) => Vec::new(),
     };
     kept.retain(|entry| !removed.contains(entry));
@@ -37,7 +43,13 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     let mut objects = repository.storage.list(FILES_DIR)?;
     // `-snapshot` alone leaves the files of any other interrupted prune, which may be the last usable ones.
     let only_id = args.snapshot.as_ref().filter(|_| !args.delete_unlisted);
-    let is_selected = |entry: &Entry| only_id.is_none_or(|id| entry.has_id(id));
+    // So does `-host` for the interrupted prunes of other clusters.
+    let is_foreign = |entry: &Entry| {
+        cluster.is_some_and(|id| {
+            entry.is_legacy() || repository.load_pruned(entry).is_ok_and(|it| it.meta.cluster_id != id)
+        })
+    };
+    let is_selected = |entry: &Entry| only_id.is_none_or(|id| entry.has_id(id)) && !is_foreign(entry);
     let (pruned, unfinished): (Vec<_>, Vec<_>) =
         repository.pruned_entries()?.into_iter().partition(is_selected);
     let is_legacy_pruned = is_selected(&Entry::legacy())
@@ -55,9 +67,10 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     let mut spared = HashSet::new();
     for entry in &unfinished {
         outln!(
-            "note: the removal of snapshot {} is unfinished; the next prune with -keep flags finishes it, \
-             if another snapshot is intact",
-            entry.id
+            "note: the removal of snapshot {} is unfinished; the next prune {} finishes it, if another \
+             snapshot is intact",
+            entry.id,
+            if cluster.is_some() { "of its cluster" } else { "with -keep flags" }
         );
         match repository.load_pruned(entry) {
             Ok(snapshot) => spared.extend(snapshot.files().map(|file| file.key.clone())),
@@ -143,6 +156,28 @@ fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
     }
 }
 
+/// Returns the ID of the cluster at `-host`, or `None` without that flag.
+fn requested_cluster(args: &PruneArgs) -> Result<Option<u64>> {
+    let Login { username, password, unsafe_ssl } = &args.login;
+    match args.host.as_deref() {
+        None if username.is_empty() && password.is_empty() && !unsafe_ssl => Ok(None),
+        None => Err("-username, -password and -unsafeSsl require -host".into()),
+        // An unset variable in a script must select neither all clusters nor the local one.
+        Some("") => Err("-host is empty; give the address of the cluster whose snapshots to prune".into()),
+        Some(_) if args.snapshot.is_some() => Err("-host cannot be used with -snapshot".into()),
+        Some(_) if args.delete_unlisted => {
+            Err("-host cannot be used with -delete-unlisted, because those files may be any cluster's".into())
+        }
+        Some(host) => {
+            let meta = connect(host, &args.login)
+                .and_then(AdminClient::new)
+                .and_then(|server| server.metadata_without_users())
+                .map_err(|error| error.context("nothing was removed, because the cluster is unknown"))?;
+            Ok(Some(meta.cluster_id))
+        }
+    }
+}
+
 /// Returns whether an unfinished prune has removed the snapshot.
 fn is_already_removed(repository: &Repository, entries: &[Entry], id: &str) -> Result<bool> {
     let has_it = |entries: &[Entry]| entries.iter().any(|entry| entry.has_id(id));
@@ -204,24 +239,40 @@ fn select_by_id(repository: &Repository, entries: &[Entry], id: &str, verb: &str
     Ok(entry)
 }
 
-/// Prints whether each snapshot is kept. Returns those that no rule keeps.
+/// Prints whether each snapshot of `cluster`, or of all clusters, is kept. Returns those that no rule keeps.
+/// Fails if `cluster` has none.
 fn select_by_rules(
     repository: &Repository,
-    entries: &[Entry],
+    all: &[Entry],
     rules: KeepRules,
+    cluster: Option<u64>,
     verb: &str,
 ) -> Result<Vec<Entry>> {
-    let (mut candidates, mut names) = (Vec::new(), Vec::new());
-    for entry in entries {
+    let (mut entries, mut candidates, mut names) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in all {
         let snapshot = repository.load(entry).map_err(|problem| {
             let advice = format!("remove that snapshot with -snapshot {}", entry.id);
             format!("nothing was removed, because {}", problem.with_advice(&advice))
         })?;
-        names.push(snapshot.describe());
-        candidates.push(Candidate::from(&snapshot));
+        if cluster.is_none_or(|id| id == snapshot.meta.cluster_id) {
+            entries.push(entry.clone());
+            names.push(snapshot.describe());
+            candidates.push(Candidate::from(&snapshot));
+        }
+    }
+    if let Some(id) = cluster {
+        if entries.is_empty() {
+            return Err(format!(
+                "nothing was removed, because {} has no snapshot of cluster {id}, to which -host leads; \
+                 check the address, and see `tidemarkd backup list`",
+                repository.storage.location("")
+            )
+            .into());
+        }
+        outln!("pruning cluster {id}; {} snapshots of other clusters stay", all.len() - entries.len());
     }
     let now = ServerClock::local().now_ns();
-    verify_last_copies(repository, entries, &mut candidates, rules, now)?;
+    verify_last_copies(repository, &entries, &mut candidates, rules, now)?;
     let mut removed = Vec::new();
     for ((entry, name), reasons) in entries.iter().zip(names).zip(reasons_to_keep(&candidates, rules, now)) {
         if reasons.is_empty() {

@@ -10,3 +10,4 @@ mod damaged_backup;
 mod incomplete_backup;
 mod last_backup;
 mod partial_backup;
+mod shared_repository;
