@@ -119,8 +119,7 @@ class Release:
     def run_backup_job(self) -> None:
         spec = pod_template(self.objects["CronJob/tidemark-backup"])["spec"]
         for container in spec.get("initContainers", []) + spec["containers"]:
-            words = [REFERENCE.sub(lambda it: it[0] if it[1] else "$", word) for word in container["args"]]
-            words = [self._mount(spec, container, self._resolve(it)) for it in words]
+            words = [self._mount(spec, container, self._resolve(it)) for it in container["args"]]
             self._tool_container(container).run(*words)
 
     def run_in_restore_pod(self, *words: str) -> str:

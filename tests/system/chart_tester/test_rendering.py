@@ -141,6 +141,14 @@ class Rendering(unittest.TestCase):
             labels = pod_template(objects[f"{kind}/{name}"])["metadata"]["labels"]
             self.assertFalse(selector.keys() & labels.keys())
 
+    def test_job_runs_each_tool_so_that_sigterm_reaches_it(self) -> None:
+        spec = pod_template(render(VARIANTS[1])["CronJob/tidemark-backup"])["spec"]
+        [backup], [prune] = spec["initContainers"], spec["containers"]
+        host = ["-host", "tidemark-0.tidemark-nodes:8086"]
+        self.assertEqual(backup["args"][:4], ["tidemarkd", "backup", *host])
+        self.assertEqual(prune["args"][:5], ["tidemarkd", "backup", "prune", *host])
+        self.assertTrue(spec["shareProcessNamespace"])
+
     def test_bad_values_are_rejected(self) -> None:
         check, secret = self.check_error, WITH_SECRET["secret"]
         check({"image": ""}, "image is required")

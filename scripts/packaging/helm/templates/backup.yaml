@@ -29,6 +29,8 @@ volumeMounts:
 {{- with .Values.backup }}
 {{- $name := include "tidemark.name" $ }}
 {{- $repository := include "tidemark.repository" $ | quote }}
+{{- /* Unlike the Service, these names also reach a node that is unready because its disk is full. */}}
+{{- $hosts := include "tidemark.addresses" (list $ 8086) | quote }}
 {{- $keep := .keep | default (dict "within" "7d" "daily" 7 "weekly" 4 "monthly" 6) }}
 apiVersion: batch/v1
 kind: CronJob
@@ -50,22 +52,29 @@ spec:
         spec:
           restartPolicy: Never
           {{- include "tidemark.toolPod" $ | nindent 10 }}
-          containers:
+          # Keeps the tools from being process 1, which ignores SIGTERM unless it has a handler.
+          shareProcessNamespace: true
+          # The prune starts only if the backup has succeeded.
+          initContainers:
             - name: backup
               {{- include "tidemark.toolContainer" $ | nindent 14 }}
               env: {{- include "tidemark.login" $ | nindent 16 }}
+              args: [tidemarkd, backup, -host, {{ $hosts }}, {{ $repository }}]
+          containers:
+            - name: prune
+              {{- include "tidemark.toolContainer" $ | nindent 14 }}
+              env: {{- include "tidemark.login" $ | nindent 16 }}
               args:
-                - bash
-                - -c
-                {{- /* Kubernetes reads $$ as a literal $. */}}
-                - {{ $.Files.Get "backup.sh" | replace "$" "$$" | toYaml | indent 16 | trim }}
-                - backup.sh
-                # Unlike the Service, these names also reach a node that is unready because its disk is full.
-                - {{ include "tidemark.addresses" (list $ 8086) }}
-                - {{ $repository }}
+                - tidemarkd
+                - backup
+                - prune
+                # Other clusters may use the repository too, such as the lost one that this one replaces.
+                - -host
+                - {{ $hosts }}
                 {{- range $rule, $value := $keep }}
                 - -keep-{{ $rule }}={{ toJson $value | trimAll "\"" }}
                 {{- end }}
+                - {{ $repository }}
 {{- if .restorePod }}
 ---
 apiVersion: apps/v1
