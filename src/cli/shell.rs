@@ -48,7 +48,7 @@ pub struct Flags {
     /// `INFLUX_PASSWORD`.
     #[arg(long)]
     pub password: Option<String>,
-    /// Database to use. `-import` refuses a file that names another.
+    /// Database to use. `-import` uses it for points that name none.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub database: String,
     /// Run this statement or shell command, then exit.

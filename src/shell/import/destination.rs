@@ -1,8 +1,9 @@
 //! Keeps an import in the database that the user has named.
 //!
 //! With `-newdb`, a file may name only one database, whose name is replaced. With `-database` alone, it may
-//! create things in other databases, but not write points, drop or alter there. Without either, the file
-//! decides. With `-rp`, a file may name no other retention policy for its points.
+//! create things in other databases, but not write points, drop or alter there, unless the flag is needed
+//! for points that lack a heading. Without either, the file decides. With `-rp`, a file may name no other
+//! retention policy for its points.
 
 use std::collections::HashSet;
 
@@ -27,6 +28,8 @@ pub(crate) struct Destination {
     rp: String,
     /// The first database that the file has named.
     named: Option<String>,
+    /// Whether the file's first points have no database heading.
+    has_headless_points: bool,
     /// The databases that the file creates, or creates policies in.
     created: HashSet<String>,
 }
@@ -77,13 +80,21 @@ impl Destination {
         /// Lines between two calls of `on_progress`.
         const PROGRESS_LINES: u64 = 10_000;
         let (mut section, mut line, mut number) = (Section::default(), Vec::new(), 1_u64);
+        let mut has_heading = false;
         while let Ok(Some(_)) = lines.next(&mut line) {
             let checked = match section.read(&line) {
-                Content::Heading(Heading::Database(name)) => self.database(&name).map(drop),
+                Content::Heading(Heading::Database(name)) => {
+                    has_heading |= !name.is_empty();
+                    self.database(&name).map(drop)
+                }
+                Content::Point => {
+                    self.has_headless_points |= !has_heading;
+                    Ok(())
+                }
                 Content::Heading(Heading::Policy(name)) => self.policy(&name).map(drop),
                 Content::Statements => self.statements(&String::from_utf8_lossy(&line)).map(drop),
                 Content::Unknown => break,
-                Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),
+                Content::Heading(_) | Content::Nothing => Ok(()),
             };
             checked.map_err(|error| error.reword(|rest| format!("line {number} {rest}")))?;
             number += physical_lines(&line);
@@ -103,6 +114,7 @@ impl Destination {
             return Ok(self.name().to_owned());
         }
         match &self.named {
+            _ if self.has_headless_points && self.newdb.is_empty() => return Ok(name.to_owned()),
             Some(first) if first != name && !self.newdb.is_empty() => {
                 return Err(format!(
                     "names a second database, {name:?} after {first:?}: -newdb needs a file with one \
@@ -114,8 +126,7 @@ impl Destination {
             _ if !self.database.is_empty() && name != self.database && name != self.newdb => {
                 return Err(format!(
                     "names the database {name:?}, but -database is {:?}: to import where the file says, \
-                     omit -database and put `# CONTEXT-DATABASE: name` above any points that lack it; to \
-                     redirect the file, use -newdb instead",
+                     omit -database; to redirect the file, use -newdb instead",
                     self.database
                 )
                 .into());

@@ -46,7 +46,8 @@ fn many_lines() -> String {
 fn file_that_contradicts_the_flags_changes_nothing() {
     let node = node_with(&[POINT]);
     execute(&node, "CREATE DATABASE scratch");
-    let late = format!("CREATE DATABASE scratch\n{}# CONTEXT-DATABASE: d\nm v=2 1\n", many_lines());
+    let first = "CREATE DATABASE scratch\n# CONTEXT-DATABASE: scratch\n";
+    let late = format!("{first}{}# CONTEXT-DATABASE: d\nm v=2 1\n", many_lines());
     let mut gzip = GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(late.as_bytes()).expect("failed to compress");
     let from_pipe =
@@ -82,6 +83,15 @@ fn database_flag_may_name_the_files_own_database() {
 }
 
 #[test]
+fn database_flag_may_serve_only_the_points_before_the_first_heading() {
+    let node = node_with(&[]);
+    execute(&node, "CREATE DATABASE e");
+    assert_counts(&import_file(&node, "m v=1 1\n# CONTEXT-DATABASE: e\nm v=2 2\n", "-database d"), 2, 0);
+    assert_points(&node, "d", &[POINT]);
+    assert_points(&node, "e", &["m v=2 2"]);
+}
+
+#[test]
 fn open_pipe_is_imported_until_it_names_another_database() {
     let node = node_with(&[POINT]);
     execute(&node, "CREATE DATABASE scratch");
@@ -90,7 +100,8 @@ fn open_pipe_is_imported_until_it_names_another_database() {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = Process(command.spawn().expect("failed to start the shell"));
     let mut pipe = process.0.stdin.take().expect("no pipe");
-    write!(pipe, "{}# CONTEXT-DATABASE: scr", many_lines()).expect("failed to write");
+    write!(pipe, "# CONTEXT-DATABASE: scratch\n{}# CONTEXT-DATABASE: scr", many_lines())
+        .expect("failed to write");
     wait_until("the first batch is stored", || !points(&node, "scratch").is_empty());
     write!(pipe, "atch\nm v=2 1\n# CONTEXT-DATABASE: d\nm v=3 1\n").expect("failed to write");
     drop(pipe);
