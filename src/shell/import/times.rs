@@ -17,7 +17,9 @@ pub(crate) const YEAR_NS: i64 = 365 * 86_400 * 1_000_000_000;
 pub(crate) fn parse_precision(flag: &str) -> Result<Option<Precision>> {
     match flag.to_lowercase().as_str() {
         "" => Ok(None),
-        "rfc3339" => Ok(Some(Precision::Nanosecond)),
+        "rfc3339" | "nsec" | "nano" | "nanos" | "nanosecond" | "nanoseconds" => {
+            Ok(Some(Precision::Nanosecond))
+        }
         token => Precision::from_token(token)
             .map(Some)
             .ok_or_else(|| format!("unknown precision {flag:?}: use h, m, s, ms, us, ns or auto").into()),

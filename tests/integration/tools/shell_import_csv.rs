@@ -220,6 +220,7 @@ fn line_protocol_does_not_land_in_1970_unnoticed() {
     );
     check(&import_file(&node, "c v=1 1700000000\nc v= 5\n", "-database d -precision s"), 1, &[summary]);
     check(&import_file(&node, "d v=1 1\n", "-database d -precision sec"), 1, &["unknown precision"]);
+    check(&import_file(&node, "nano v=1\n", "-database d -precision nanoseconds"), 0, &[]);
     assert_points(&node, "d", &[POINT, "a v=1 472222", "b v=1,w=1 472222", "c v=1 472222"]);
     check(&import_file(&node, "e v=1 1700000000\n", "-database d"), 0, &["1970", "-precision s"]);
 }
