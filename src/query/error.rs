@@ -94,7 +94,7 @@ impl fmt::Display for QueryError {
             Self::MemoryLimitExceeded { requested, max } => write!(
                 f,
                 "query needs {requested} bytes of memory, {max} are allowed: narrow the time range, select \
-                 fewer series, group by a longer interval, or raise [engine] memory"
+                 fewer series, group by a longer interval or with fill(none), or raise [engine] memory"
             ),
             Self::Overloaded => f.write_str(
                 "other queries or writes are using the memory; retry later, or raise [engine] memory",

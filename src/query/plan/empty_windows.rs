@@ -116,12 +116,24 @@ impl BoundSelect {
         let output = call.args[0].as_column().and_then(|it| it.place_in(at));
         let is_count = output.is_some_and(|it| inner.fields[it].function() == Some(Function::Count));
         let is_zero = matches!(value, Cell::Constant(Value::Integer(0) | Value::Float(0.0)));
-        let has_default = call.args[0].node == Node::Call(Function::Coalesce) && call.args[0].args.len() > 1;
         match call.function() {
-            Some(Function::Sum) => is_whole && is_zero && (is_count || has_default),
+            Some(Function::Sum) => is_whole && is_zero && (is_count || has_default(&call.args[0])),
             Some(Function::Max) => is_whole && is_count,
             _ => false,
         }
+    }
+}
+
+/// Returns whether an expression that is not null in an empty window is never null.
+fn has_default(expr: &Typed) -> bool {
+    let is_number = |it: &Typed| matches!(it.node, Node::Integer(_) | Node::Float(_));
+    match expr.node {
+        Node::Call(Function::Coalesce) => expr.args.len() > 1,
+        // Each chunk ends with a result, and an odd one is the `ELSE`.
+        Node::Call(Function::Case) => {
+            expr.args.len() % 2 == 1 && expr.args.chunks(2).filter_map(<[Typed]>::last).all(is_number)
+        }
+        _ => false,
     }
 }
 

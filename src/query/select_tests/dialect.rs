@@ -61,6 +61,7 @@ fn empty_windows_that_no_reader_sees_are_not_filled() {
         ("sum(x)", "count(v)", ")", "[[0,4"),
         ("max(x)", "count(v)", ")", "[[0,1"),
         ("sum(coalesce(x, 0))", "max(v)", ")", "[[0,15"),
+        ("sum(CASE WHEN x > 5 THEN 1 ELSE 0 END)", "max(v)", ")", "[[0,1"),
         ("mean(x)", "count(v)", " HAVING x > 0)", "[[0,1"),
         ("x", "max(v) * 2", ") WHERE x > 10", "[[30,18"),
     ] {
