@@ -1,7 +1,8 @@
 //! Finds the values that the JSON of a line protocol export has changed or left out without a warning.
 //!
 //! As for Parquet, such a value is a problem of the export. The checks cost further queries, so they run only
-//! where there is a reason for doubt, and they report only what they find.
+//! where there is a reason for doubt, and they report only what they find. What they can neither prove nor
+//! rule out is a warning.
 
 use std::collections::BTreeSet;
 
@@ -27,19 +28,51 @@ pub(super) fn hidden_types(planned: &str, listed: &[String]) -> impl Iterator<It
 /// servers without `stored_types`.
 ///
 /// A cast cannot tell numbers apart, because it converts them. But Tidemark evaluates a condition on the
-/// stored value, and `|` applies only to integers. InfluxDB converts first. Its shard groups have one type
-/// each, so it can hide one only where they overlap, and there any whole number may have been an integer.
-pub(super) fn type_probe(from: &str, field: &str, hidden: &str, piece: &Piece, is_overlap: bool) -> String {
+/// stored value, and `|` applies only to integers. InfluxDB converts first, so this finds none of its
+/// numbers. Its shard groups have one type each, so it can hide one only where they overlap. See
+/// [`has_whole_number`] and [`has_rounded_integer`].
+pub(super) fn type_probe(from: &str, field: &str, hidden: &str, piece: &Piece) -> String {
     let field = quote_ident(field);
     let test = match hidden {
-        "integer" | "unsigned" if is_overlap => "% 1 = 0",
         "integer" => "| -1 < 0",
         "unsigned" => "| -1 > 0",
         _ => return format!("SELECT {field}::{hidden} FROM {from}{} LIMIT 1", piece.condition()),
     };
+    select_where(from, &format!("{field}::field"), piece, &format!("{field}::field {test}")) + " LIMIT 1"
+}
+
+fn select_where(from: &str, column: &str, piece: &Piece, test: &str) -> String {
     let condition = piece.condition();
     let keyword = if condition.is_empty() { "WHERE" } else { "AND" };
-    format!("SELECT {field}::field FROM {from}{condition} {keyword} {field}::field {test} LIMIT 1")
+    format!("SELECT {column} FROM {from}{condition} {keyword} {test}")
+}
+
+/// Returns whether a field has a value that InfluxDB may have converted from an integer. That proves nothing,
+/// because a stored `2.0` and a converted `2i` give the same results.
+pub(super) fn has_whole_number(server: &Server<'_>, from: &str, field: &str, piece: &Piece) -> Result<bool> {
+    let column = format!("{}::field", quote_ident(field));
+    let statement = select_where(from, &column, piece, &format!("{column} % 1 = 0")) + " LIMIT 1";
+    Ok(!server.rows(&statement)?.is_empty())
+}
+
+/// Returns whether a field has an integer that no float equals, so that reading it as one has changed it.
+pub(super) fn has_rounded_integer(
+    server: &Server<'_>,
+    from: &str,
+    field: &str,
+    piece: &Piece,
+) -> Result<bool> {
+    const EXACT_MAX: i64 = 1 << f64::MANTISSA_DIGITS;
+    let column = format!("{}::integer", quote_ident(field));
+    let test = format!("({column} > {EXACT_MAX} OR {column} < -{EXACT_MAX})");
+    let mut is_rounded = false;
+    server.stream(&select_where(from, &column, piece, &test), piece.chunk_rows, |series| {
+        let mut integers = series.values.iter().filter_map(|row| row.get(1)?.as_i64());
+        // A float beyond the range of `i64` arrives as one of its ends, which both convert back unchanged.
+        is_rounded |= integers.any(|integer| integer as f64 as i64 != integer);
+        Ok(())
+    })?;
+    Ok(is_rounded)
 }
 
 /// Returns whether a series has U+FFFD, with which JSON replaces invalid UTF-8. It may also be stored.
@@ -136,13 +169,13 @@ mod tests {
 
     #[test]
     fn probe_adds_its_test_to_the_condition() {
-        let check = |hidden, time, is_overlap, expected: &str| {
-            let probe = type_probe("m", "v", hidden, &Piece::new(time, 1), is_overlap);
+        let check = |hidden, time, expected: &str| {
+            let probe = type_probe("m", "v", hidden, &Piece::new(time, 1));
             assert_eq!(probe, format!("SELECT {expected} LIMIT 1"));
         };
         let later = || 1..=*ALL_TIME.end();
-        check("integer", ALL_TIME, false, "v::field FROM m WHERE v::field | -1 < 0");
-        check("integer", later(), true, "v::field FROM m WHERE time >= 1 AND v::field % 1 = 0");
-        check("string", later(), true, "v::string FROM m WHERE time >= 1");
+        check("integer", ALL_TIME, "v::field FROM m WHERE v::field | -1 < 0");
+        check("unsigned", later(), "v::field FROM m WHERE time >= 1 AND v::field | -1 > 0");
+        check("string", later(), "v::string FROM m WHERE time >= 1");
     }
 }

@@ -10,7 +10,10 @@ use chrono::DateTime;
 use tidemark_cli::errln;
 use tidemark_influxql::quote_ident;
 
-use super::line_checks::{find_invalid_keys, find_invalid_values, has_replacement, hidden_types, type_probe};
+use super::line_checks::{
+    find_invalid_keys, find_invalid_values, has_replacement, has_rounded_integer, has_whole_number,
+    hidden_types, type_probe,
+};
 use super::line_output::{LineOutput, write_error};
 use super::options::{Format, Options};
 use super::pieces::{Piece, TimesSeen, read_in_pieces};
@@ -118,8 +121,13 @@ fn export_policy(
     let quoted = quote_ident(&database.name);
     for name in BTreeSet::from_iter(&database.measurements) {
         let from = database.source(policy, name);
-        let mut measurement =
-            Measurement { database: &quoted, from: &from, fields: FieldTypes::new(), has_replacement: false };
+        let mut measurement = Measurement {
+            database: &quoted,
+            from: &from,
+            fields: FieldTypes::new(),
+            has_replacement: false,
+            doubts: BTreeSet::new(),
+        };
         measurement.fetch_fields(server)?;
         // A query returns one type per field. If a field has several, query each shard group separately,
         // because only a failure leaves two types within a shard group.
@@ -132,6 +140,7 @@ fn export_policy(
             measurement.export_range(server, range, is_overlap, out, &mut problems)?;
         }
         report.problems.extend(problems.iter().map(|problem| format!("{from}: {problem}")));
+        measurement.doubts.iter().for_each(|doubt| errln!("warning: {from}: {doubt}"));
         if !measurement.fields.is_empty() {
             report.add(database, name, out.take_point_count());
         }
@@ -186,6 +195,8 @@ struct Measurement<'a> {
     fields: FieldTypes,
     /// True if a key or a value has had U+FFFD since the last check.
     has_replacement: bool,
+    /// Reasons why the export may not be exact, which an exact one can have too. They do not fail it.
+    doubts: BTreeSet<String>,
 }
 
 impl Measurement<'_> {
@@ -234,7 +245,7 @@ impl Measurement<'_> {
     }
 
     fn find_hidden_types(
-        &self,
+        &mut self,
         server: &Server<'_>,
         piece: &Piece,
         is_overlap: bool,
@@ -243,10 +254,21 @@ impl Measurement<'_> {
         for (field, types) in self.fields.iter().filter(|(_, types)| types.len() > 1) {
             let Some(planned) = self.planned_type(server, field, &piece.condition())? else { continue };
             for hidden in hidden_types(&planned, types) {
-                if !server.rows(&type_probe(self.from, field, hidden, piece, is_overlap))?.is_empty() {
+                let may_be_converted = is_overlap
+                    && matches!(hidden, "integer" | "unsigned")
+                    && has_whole_number(server, self.from, field, piece)?;
+                let is_rounded = may_be_converted
+                    && hidden == "integer"
+                    && has_rounded_integer(server, self.from, field, piece)?;
+                if is_rounded || !server.rows(&type_probe(self.from, field, hidden, piece))?.is_empty() {
                     problems.insert(format!(
                         "this server cannot separate the {hidden} values of the field {field} from its \
                          {planned} values, so they may be converted or left out; use a backup to copy them"
+                    ));
+                } else if may_be_converted {
+                    self.doubts.insert(format!(
+                        "where shard groups overlap, any {hidden} values of the field {field} are exported \
+                         as {planned} values; use a backup to keep their type"
                     ));
                 }
             }

@@ -67,6 +67,35 @@ fn invalid_utf8_is_reported_but_a_stored_replacement_character_is_not() {
     }
 }
 
+/// Returns a response with one series, for [`proxy`].
+fn json_response(series: &str) -> &'static [u8] {
+    let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: application/json\r\n\r\n";
+    format!(r#"{head}{{"results":[{{"series":[{series}]}}]}}"#).leak().as_bytes()
+}
+
+#[test]
+fn overlapping_shard_groups_fail_the_export_only_if_a_value_has_changed() {
+    const GROUPS: &str = r#"{"values":[[1,"d","autogen","1970-01-01T00:00:00Z","1970-01-01T01:00:00Z"],
+        [2,"d","autogen","1970-01-01T00:00:00Z","1970-01-02T00:00:00Z"]]}"#;
+    let lines = ["m v=2 1", "m v=7i 1000000000000000"];
+    let node = node_with_lines("", lines.join("\n").as_bytes());
+    // `large` is what InfluxDB returns when it is asked for integers beyond 2^53.
+    let check = |large: &str, status, expected: &str| {
+        let large = json_response(&format!(r#"{{"values":[{large}]}}"#));
+        let port = proxy(&node, move |query| match query.contains("GROUPS") {
+            true => Some(json_response(GROUPS)),
+            false => query.contains("9007199254740992").then_some(large),
+        });
+        let run = shell(&node, &["-export", "-database", "d", "-port", &port]);
+        assert_eq!((run.status, points(&run.out)), (status, lines.to_vec()), "{}", run.err);
+        assert!(run.err.contains(expected), "{}", run.err);
+    };
+    let warning = "warning: d.autogen.m: where shard groups overlap";
+    check("", 0, warning);
+    check("[1,9007199254740994],[2,-9223372036854775808],[3,9223372036854775807]", 0, warning);
+    check("[1,9007199254740993]", 1, "MISSING: d.autogen.m: this server cannot separate the integer");
+}
+
 #[test]
 fn import_of_an_empty_file_prints_totals() {
     let node = Node::start("");
