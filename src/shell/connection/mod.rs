@@ -6,6 +6,7 @@ mod decoder;
 mod endpoint;
 mod error;
 mod message_pack;
+mod replaced_bytes;
 mod requests;
 mod response_stream;
 mod rows;

@@ -1,6 +1,8 @@
 //! Reads the chunks of a query response.
 
 use std::io::{BufReader, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tidemark_calendar::time_zone::Zone;
@@ -9,6 +11,7 @@ use ureq::http::Response;
 
 use super::decoder::{DecodeError, Decoder, MESSAGE_PACK};
 use super::error::{ERROR_BYTES_MAX, RequestError, error_message, read_error_body};
+use super::replaced_bytes::EscapeScanner;
 use super::typed::read_document;
 use crate::interrupt::Interrupt;
 use crate::response::QueryResponse;
@@ -25,6 +28,7 @@ pub(crate) struct ResponseStream {
     status: u16,
     pub has_stored_types: bool,
     documents: Documents,
+    has_replaced_bytes: Arc<AtomicBool>,
     is_query_response: bool,
     is_chunked: bool,
     is_finished: bool,
@@ -74,9 +78,14 @@ impl ResponseStream {
         let has_stored_types = response.headers().contains_key(STORED_TYPES_HEADER);
         let statements = parse_query(query, &Parameters::new()).map(|it| it.statements).unwrap_or_default();
         let content_type = response.headers().get("content-type").and_then(|value| value.to_str().ok());
+        let has_replaced_bytes = Arc::<AtomicBool>::default();
         let (documents, is_query_response) = match content_type.unwrap_or("json") {
             MESSAGE_PACK => (message_pack_documents(response.into_body().into_reader(), &statements), true),
-            kind if kind.contains("json") => (json_documents(response.into_body().into_reader()), true),
+            kind if kind.contains("json") => {
+                let body =
+                    EscapeScanner::new(response.into_body().into_reader(), Arc::clone(&has_replaced_bytes));
+                (json_documents(body), true)
+            }
             _ => {
                 let error = Some(error_message(&read_error_body(response, ERROR_BYTES_MAX)));
                 let document = QueryResponse { error, ..QueryResponse::default() };
@@ -87,6 +96,7 @@ impl ResponseStream {
             status,
             has_stored_types,
             documents,
+            has_replaced_bytes,
             is_query_response,
             is_chunked,
             is_finished: false,
@@ -102,6 +112,11 @@ impl ResponseStream {
     /// yielded as an error document.
     pub(crate) fn is_query_response(&self) -> bool {
         self.is_query_response
+    }
+
+    /// Returns whether the server has replaced invalid UTF-8 in the JSON that has been read.
+    pub(crate) fn has_replaced_bytes(&self) -> bool {
+        self.has_replaced_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn status(&self) -> u16 {

@@ -18,6 +18,9 @@ use crate::response::Series;
 /// that type, and skips the rest.
 const TYPES_BY_PREFERENCE: [&str; 5] = ["float", "integer", "unsigned", "string", "boolean"];
 
+const INVALID_BYTES: &str =
+    "has bytes that are not valid UTF-8, which are replaced; use a backup to copy them";
+
 /// Returns the `listed` types that a query which reads a field as `planned` would not return as they are.
 pub(super) fn hidden_types(planned: &str, listed: &[String]) -> impl Iterator<Item = &'static str> {
     let later = TYPES_BY_PREFERENCE.into_iter().skip_while(move |it| *it != planned).skip(1);
@@ -110,6 +113,22 @@ pub(super) fn find_invalid_values(
     server.stream_exact(statement, piece.chunk_rows, &mut check)
 }
 
+/// Like [`find_invalid_values`], for a server that has only JSON. It cannot name the tag or field.
+pub(super) fn find_replaced_bytes(
+    server: &Server<'_>,
+    statement: &str,
+    piece: &Piece,
+    seen: &mut TimesSeen,
+    problems: &mut BTreeSet<String>,
+) -> Result {
+    let is_replaced = server.stream_and_check_utf8(statement, piece.chunk_rows, |series| {
+        series.values.iter().filter_map(|row| row.first()?.as_i64()).for_each(|time| seen.add(time));
+        Ok(())
+    })?;
+    problems.extend(is_replaced.then(|| format!("a tag or field {INVALID_BYTES}")));
+    Ok(())
+}
+
 struct Utf8Check<'a> {
     seen: &'a mut TimesSeen,
     problems: &'a mut BTreeSet<String>,
@@ -117,12 +136,7 @@ struct Utf8Check<'a> {
 }
 
 fn utf8_problem(kind: &str, key: &[u8], value: &[u8]) -> Option<String> {
-    str::from_utf8(value).is_err().then(|| {
-        format!(
-            "the {kind} {} has bytes that are not valid UTF-8, which are replaced; use a backup to copy them",
-            escape_invalid(key)
-        )
-    })
+    str::from_utf8(value).is_err().then(|| format!("the {kind} {} {INVALID_BYTES}", escape_invalid(key)))
 }
 
 impl RowVisitor for Utf8Check<'_> {

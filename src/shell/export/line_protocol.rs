@@ -11,8 +11,8 @@ use tidemark_cli::errln;
 use tidemark_influxql::quote_ident;
 
 use super::line_checks::{
-    find_invalid_keys, find_invalid_values, has_replacement, has_rounded_integer, has_whole_number,
-    hidden_types, type_probe,
+    find_invalid_keys, find_invalid_values, find_replaced_bytes, has_replacement, has_rounded_integer,
+    has_whole_number, hidden_types, type_probe,
 };
 use super::line_output::{LineOutput, write_error};
 use super::options::{Format, Options};
@@ -226,9 +226,14 @@ impl Measurement<'_> {
             self.export_rows(server, piece, out, seen)
         })?;
         if std::mem::take(&mut self.has_replacement) {
-            find_invalid_keys(server, database, from, problems)?;
+            let find = if server.has_message_pack(database)? {
+                find_invalid_keys(server, database, from, problems)?;
+                find_invalid_values
+            } else {
+                find_replaced_bytes
+            };
             read_in_pieces(whole.clone(), &mut (), list_tags, |piece, (), seen| {
-                find_invalid_values(server, &self.select(piece), piece, seen, problems)
+                find(server, &self.select(piece), piece, seen, problems)
             })
             .map_err(|error| error.context(format!("failed to check {from} for invalid UTF-8")))?;
         }

@@ -117,8 +117,18 @@ impl<'a> Server<'a> {
         &self,
         statement: &str,
         chunk_rows: u64,
-        mut visit: impl FnMut(Series) -> Result,
+        visit: impl FnMut(Series) -> Result,
     ) -> Result {
+        self.stream_and_check_utf8(statement, chunk_rows, visit).map(drop)
+    }
+
+    /// Like [`stream`](Self::stream), but returns whether the server has replaced invalid UTF-8.
+    pub(super) fn stream_and_check_utf8(
+        &self,
+        statement: &str,
+        chunk_rows: u64,
+        mut visit: impl FnMut(Series) -> Result,
+    ) -> Result<bool> {
         let request = QueryRequest {
             text: statement.to_owned(),
             epoch: "ns".to_owned(),
@@ -129,12 +139,12 @@ impl<'a> Server<'a> {
         };
         let statement = &truncate_for_error(statement.to_owned());
         let failed = |failure| request_error(failure).context(statement);
-        let responses = self.connection.query(&request).map_err(failed)?;
+        let mut responses = self.connection.query(&request).map_err(failed)?;
         let (status, mut is_complete) = (responses.status(), false);
         if status == 200 && !responses.has_stored_types {
             self.lacks_stored_types.set(true);
         }
-        for response in responses {
+        for response in &mut responses {
             let response = response.map_err(failed)?;
             if let Some(error) = response.first_error() {
                 return Err(with_status(Error::from_query_result(error), status).context(statement));
@@ -147,7 +157,7 @@ impl<'a> Server<'a> {
             }
         }
         if is_complete {
-            Ok(())
+            Ok(responses.has_replaced_bytes())
         } else {
             Err(format!("{statement}: the server sent only part of the result").into())
         }
@@ -179,6 +189,17 @@ impl<'a> Server<'a> {
                 rows.for_each(|row| sample.add(row.text(0), row.text(1)));
                 Ok(())
             })
+        })
+    }
+
+    /// Returns whether the server can send exact results. InfluxDB before 1.4 ignores the request for
+    /// MessagePack, and responds in JSON. `database` is quoted for InfluxQL.
+    pub(super) fn has_message_pack(&self, database: &str) -> Result<bool> {
+        let statement = format!("SHOW RETENTION POLICIES ON {database}");
+        retry_while_busy(|| match self.connection.query_rows(&[&statement], LISTING_CHUNK_ROWS) {
+            Ok(mut results) => self.read_exact(&mut results, &mut Listing::default()).map(|()| true),
+            Err(RequestError::Rejected { status: 200, .. }) => Ok(false),
+            Err(failure) => Err(request_error(failure)),
         })
     }
 

@@ -97,6 +97,32 @@ fn overlapping_shard_groups_fail_the_export_only_if_a_value_has_changed() {
 }
 
 #[test]
+fn server_without_message_pack_can_store_a_replacement_character() {
+    let node = node_with_lines("", b"m,t=a s=\"a\" 1");
+    // The arguments are JSON text. InfluxDB escapes U+FFFD only where it has replaced a byte.
+    let export = |tag: &str, value: &str| {
+        let rows = json_response(&format!(
+            r#"{{"name":"m","tags":{{"t":"{tag}"}},"columns":["time","s"],"values":[[1,"{value}"]]}}"#
+        ));
+        let port = proxy(&node, move |query| {
+            let listings = [
+                ("POLICIES", r#"{"values":[["autogen","0s","168h0m0s",1,true]]}"#),
+                ("KEYS", r#"{"values":[["s","string"]]}"#),
+            ];
+            let listing = listings.into_iter().find(|(word, _)| query.contains(word));
+            listing.map(|(_, series)| json_response(series)).or(query.contains("SELECT").then_some(rows))
+        });
+        shell(&node, &["-export", "-database", "d", "-port", &port])
+    };
+    let run = export("\u{fffd}", "\u{fffd}");
+    assert_eq!((run.status, points(&run.out)), (0, vec!["m,t=\u{fffd} s=\"\u{fffd}\" 1"]), "{}", run.err);
+    for run in [export(r"\ufffd", "a"), export("\u{fffd}", r"\ufffd")] {
+        let expected = "MISSING: d.autogen.m: a tag or field has bytes that are not valid UTF-8";
+        assert!(run.status == 1 && run.err.contains(expected), "{}", run.err);
+    }
+}
+
+#[test]
 fn import_of_an_empty_file_prints_totals() {
     let node = Node::start("");
     let run = import(&node, "/dev/null".as_ref(), &[]);
