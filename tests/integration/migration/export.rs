@@ -67,6 +67,61 @@ fn invalid_utf8_is_reported_but_a_stored_replacement_character_is_not() {
     }
 }
 
+/// Returns a response with one series, for [`proxy`].
+fn json_response(series: &str) -> &'static [u8] {
+    let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: application/json\r\n\r\n";
+    format!(r#"{head}{{"results":[{{"series":[{series}]}}]}}"#).leak().as_bytes()
+}
+
+#[test]
+fn overlapping_shard_groups_fail_the_export_only_if_a_value_has_changed() {
+    const GROUPS: &str = r#"{"values":[[1,"d","autogen","1970-01-01T00:00:00Z","1970-01-01T01:00:00Z"],
+        [2,"d","autogen","1970-01-01T00:00:00Z","1970-01-02T00:00:00Z"]]}"#;
+    let lines = ["m v=2 1", "m v=7i 1000000000000000"];
+    let node = node_with_lines("", lines.join("\n").as_bytes());
+    // `large` is what InfluxDB returns when it is asked for integers beyond 2^53.
+    let check = |large: &str, status, expected: &str| {
+        let large = json_response(&format!(r#"{{"values":[{large}]}}"#));
+        let port = proxy(&node, move |query| match query.contains("GROUPS") {
+            true => Some(json_response(GROUPS)),
+            false => query.contains("9007199254740992").then_some(large),
+        });
+        let run = shell(&node, &["-export", "-database", "d", "-port", &port]);
+        assert_eq!((run.status, points(&run.out)), (status, lines.to_vec()), "{}", run.err);
+        assert!(run.err.contains(expected), "{}", run.err);
+    };
+    let warning = "warning: d.autogen.m: where shard groups overlap";
+    check("", 0, warning);
+    check("[1,9007199254740994],[2,-9223372036854775808],[3,9223372036854775807]", 0, warning);
+    check("[1,9007199254740993]", 1, "MISSING: d.autogen.m: this server cannot separate the integer");
+}
+
+#[test]
+fn server_without_message_pack_can_store_a_replacement_character() {
+    let node = node_with_lines("", b"m,t=a s=\"a\" 1");
+    // The arguments are JSON text. InfluxDB escapes U+FFFD only where it has replaced a byte.
+    let export = |tag: &str, value: &str| {
+        let rows = json_response(&format!(
+            r#"{{"name":"m","tags":{{"t":"{tag}"}},"columns":["time","s"],"values":[[1,"{value}"]]}}"#
+        ));
+        let port = proxy(&node, move |query| {
+            let listings = [
+                ("POLICIES", r#"{"values":[["autogen","0s","168h0m0s",1,true]]}"#),
+                ("KEYS", r#"{"values":[["s","string"]]}"#),
+            ];
+            let listing = listings.into_iter().find(|(word, _)| query.contains(word));
+            listing.map(|(_, series)| json_response(series)).or(query.contains("SELECT").then_some(rows))
+        });
+        shell(&node, &["-export", "-database", "d", "-port", &port])
+    };
+    let run = export("\u{fffd}", "\u{fffd}");
+    assert_eq!((run.status, points(&run.out)), (0, vec!["m,t=\u{fffd} s=\"\u{fffd}\" 1"]), "{}", run.err);
+    for run in [export(r"\ufffd", "a"), export("\u{fffd}", r"\ufffd")] {
+        let expected = "MISSING: d.autogen.m: a tag or field has bytes that are not valid UTF-8";
+        assert!(run.status == 1 && run.err.contains(expected), "{}", run.err);
+    }
+}
+
 #[test]
 fn import_of_an_empty_file_prints_totals() {
     let node = Node::start("");
