@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use toml::{Table, Value};
@@ -20,6 +21,11 @@ dir = "data"
 [http]
 bind-address = "127.0.0.1:8086"
 "#;
+
+/// The service's file is a default for every user of the machine, but only root and the service may read it.
+const UNREADABLE_FILE_ADVICE: &str = "This user may not read the configuration file. To work with the \
+    service, run tools with sudo, and start the server with systemctl. For a server of your own, name its \
+    file with -config, or use `-config /dev/null` for the defaults.";
 
 /// Keys and sections in `defaults.toml` that are accepted but ignored.
 const IGNORED_KEYS: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
@@ -53,7 +59,10 @@ impl EffectiveConfig {
             return Self::from_text(NO_FILE_CONFIG, environment);
         };
         let with_path = |message: String| ConfigError(format!("{}: {message}", path.display()));
-        let bytes = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
+        let bytes = std::fs::read(path).map_err(|error| match error.kind() {
+            ErrorKind::PermissionDenied => with_path(format!("{error}\n{UNREADABLE_FILE_ADVICE}")),
+            _ => with_path(error.to_string()),
+        })?;
         let text = text::decode(&bytes).map_err(|error| with_path(error.0))?;
         Self::from_text(&text, environment).map_err(|error| with_path(error.0))
     }

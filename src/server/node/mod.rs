@@ -28,13 +28,13 @@ mod tls;
 mod waiting;
 
 use std::cell::Cell;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
-use tidemark_config::{Config, EffectiveConfig};
+use tidemark_config::{Config, ConfigError, EffectiveConfig};
 use tidemark_engine::disk::file_system;
 use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::journal::JournalOptions;
@@ -86,17 +86,26 @@ pub struct RunOptions {
     pub offline_socket: Option<PathBuf>,
 }
 
+/// Suggests generating a file, unless this user may not read `file`, whose contents may well be valid.
+fn explain_config_error(error: &ConfigError, file: Option<&Path>) -> String {
+    // Opening a pipe for the second time would block.
+    match file.filter(|path| !path.exists() || path.is_file()).map(std::fs::File::open) {
+        Some(Err(cause)) if cause.kind() == ErrorKind::PermissionDenied => error.to_string(),
+        _ => format!(
+            "{error}\nTo generate a valid configuration file, run \
+             `tidemarkd config > tidemark.generated.conf`"
+        ),
+    }
+}
+
 /// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
 pub fn run(options: &RunOptions) -> Result<(), PlainError> {
     let effective = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
     let ignored_keys = effective.as_ref().map(EffectiveConfig::ignored_keys).unwrap_or_default();
     let variable_warnings = effective.as_ref().map(EffectiveConfig::variable_warnings).unwrap_or_default();
-    let mut config = effective.and_then(|effective| effective.config()).map_err(|error| {
-        format!(
-            "{error}\nTo generate a valid configuration file, run \
-             `tidemarkd config > tidemark.generated.conf`"
-        )
-    })?;
+    let mut config = effective
+        .and_then(|effective| effective.config())
+        .map_err(|error| explain_config_error(&error, options.config.as_deref()))?;
     config.join = options.join.clone().unwrap_or(config.join);
     config.hostname = options.hostname.clone().unwrap_or(config.hostname);
     let auth_enabled = config.http.auth_enabled;

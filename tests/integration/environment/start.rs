@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::receiver::LOCALHOST_PEM;
+use crate::support::repository::Run;
 use crate::support::tls::tls_client;
 use crate::support::{Node, free_port, wait_until};
 
@@ -33,6 +34,28 @@ fn as_unprivileged_user(command: &mut Command, user: u32, memlock_bytes: u64) {
             0 => Ok(()),
             _ => Err(std::io::Error::last_os_error()),
         });
+    }
+}
+
+#[test]
+fn unreadable_configuration_is_explained() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let [program, file] = ["tidemarkd", "tidemark.conf"].map(|name| dir.path().join(name));
+    // The user may have no access to the build directory.
+    Run::of(Command::new("cp").arg(env!("CARGO_BIN_EXE_tidemarkd")).arg(&program)).succeeds();
+    fs::write(&file, "").expect("failed to write the file");
+    for (path, mode) in [(dir.path(), 0o755), (program.as_path(), 0o755), (file.as_path(), 0o000)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("failed to set permissions");
+    }
+    for arguments in ["run", "config", "inspect verify", "cluster recover"] {
+        let mut command = Command::new(&program);
+        command.args(arguments.split(' ')).env("TIDEMARK_CONFIG_PATH", &file).current_dir(dir.path());
+        as_unprivileged_user(&mut command, NOBODY, 0);
+        let run = Run::of(&mut command)
+            .fails_with(&format!("{}: Permission denied", file.display()))
+            .prints("with sudo")
+            .prints("-config /dev/null");
+        assert!(!run.text.contains("To generate"), "{}", run.text);
     }
 }
 
