@@ -49,6 +49,8 @@ pub(crate) fn lock_data_dir(
     match try_lock(&file) {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => {
+            // The default is `data`, which does not read as the name of a directory.
+            let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
             Err(format!("a server is running on {}; {advice}", dir.display()).into())
         }
         Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),

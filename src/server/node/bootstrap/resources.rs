@@ -1,6 +1,5 @@
 //! Divides the host's CPUs and memory among the cores, and opens the node's directories.
 
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -271,11 +270,21 @@ fn lock(dir: &Path) -> Result<fs::File, PlainError> {
     let open_error = |error: io::Error| format!("cannot open {}: {error}", path.display());
     let file =
         fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(open_error)?;
-    // SAFETY: the descriptor is open as long as `file`.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        return Err(format!("{} is in use by another process", dir.display()).into());
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => {
+            // The default is `data`, which does not read as the name of a directory.
+            let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+            Err(format!(
+                "the data directory {} is in use by another process: a server, or a tool such as restore or \
+                 import-influxdb; stop that server or wait for the tool, or use -config to give this server \
+                 its own directories and ports",
+                dir.display()
+            )
+            .into())
+        }
+        Err(fs::TryLockError::Error(error)) => Err(format!("cannot lock {}: {error}", path.display()).into()),
     }
-    Ok(file)
 }
 
 /// Resolves a Unix group name or number to its ID. Returns `None` for an empty string.
@@ -415,7 +424,9 @@ mod tests {
     fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let held = lock(dir.path()).unwrap();
-        assert!(lock(dir.path()).unwrap_err().to_string().contains("in use by another process"));
+        let error = lock(dir.path()).unwrap_err().to_string();
+        let start = format!("the data directory {} is in use by another process", dir.path().display());
+        assert!(error.starts_with(&start) && error.contains("stop that server"), "{error}");
         drop(held);
         assert!(lock(dir.path()).is_ok());
     }
