@@ -53,8 +53,11 @@ fn repeatedly_rejected_batch_is_hinted_once() {
                 .write_with_consistency(All, 0, "m v=1i 1")
                 .await
                 .expect_err("the write succeeded although a replica is down");
-            let text = "write failed: too few replicas responded for the consistency level";
-            assert_eq!((error.status(), error.to_string().as_str()), (503, text));
+            let start = "write failed: too few replicas responded for the consistency level, which needs 3: ";
+            let text = error.to_string();
+            assert_eq!(error.status(), 503);
+            assert!(text.starts_with(start) && text.contains(" is unreachable; "), "{text}");
+            assert!(text.contains("`tidemarkd cluster status`"), "{text}");
             wait(&world, 1).await;
         }
         assert_eq!(first.hints_queued() - before, 1);

@@ -58,10 +58,13 @@ const DISCARD_PHRASES: [&str; 5] = [
 
 impl WriteError {
     /// Returns the error for a write that too few replicas acknowledged. The points may still be stored.
-    pub(super) fn too_few_replicas() -> Self {
-        Self::ConsistencyNotMet(
-            "write failed: too few replicas responded for the consistency level".to_owned(),
-        )
+    /// `cause` names a replica that failed.
+    pub(super) fn too_few_replicas(required: usize, cause: &str) -> Self {
+        Self::ConsistencyNotMet(format!(
+            "write failed: too few replicas responded for the consistency level, which needs {required}: \
+             {cause}; other replicas may have stored the points; check `tidemarkd cluster status` and \
+             retry, or use a lower level"
+        ))
     }
 
     /// Returns the error for a shard that was dropped during the write. It is retryable, because a retry is
@@ -250,7 +253,7 @@ mod tests {
             WriteError::Unparsable(text()),
             WriteError::Partial { reason: text(), dropped: 1, written: 1 },
             WriteError::ConsistencyNotMet(text()),
-            WriteError::too_few_replicas(),
+            WriteError::too_few_replicas(2, &text()),
             WriteError::shard_dropped(),
         ];
         for error in engine_errors

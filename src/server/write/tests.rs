@@ -375,10 +375,10 @@ fn compression_setting_shrinks_batches_of_numbers_and_enlarges_none() {
 #[test]
 fn failed_send_does_not_stop_the_rest_of_the_body() {
     let writer = Writer::new(fake_backend(0));
-    *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
+    *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas(2, "down"));
     let text = "x".repeat(10_000);
     let body: String = (0..1_000).map(|at| format!("m s=\"{text}\" {}\n", NOW + at)).collect();
-    assert_eq!(write(&writer, &body), Err(WriteError::too_few_replicas()));
+    assert_eq!(write(&writer, &body), Err(WriteError::too_few_replicas(2, "down")));
     assert_eq!(rows(&writer).len(), 1_000);
 }
 
@@ -514,7 +514,7 @@ fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::
 fn subscribers_get_points_that_a_failed_write_stored() {
     let writer = Writer::new(fake_backend(0));
     let receiver = subscribe(&writer);
-    for error in [WriteError::too_few_replicas(), WriteError::Timeout] {
+    for error in [WriteError::too_few_replicas(2, "down"), WriteError::Timeout] {
         *writer.backend().error_after_storing.borrow_mut() = Some(error.clone());
         assert_eq!(write(&writer, "m v=1 5"), Err(error));
         assert_eq!(receiver.try_recv().expect("the subscriber received nothing").bytes, "m v=1 5\n");

@@ -3,11 +3,13 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use tidemark_engine::data::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::ClusterMeta;
 
 use super::deliveries::Deliveries;
 use super::oversized::OversizedBatches;
+use crate::cluster::{NodeState, Nodes};
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The acknowledgments of a write's batches, which are identified by their index. It lives as long as the
@@ -34,6 +36,8 @@ struct BatchAcks {
     /// The error to report: "too large" if too few owners can ever accept the batch, otherwise the first
     /// other error.
     error: Option<WriteError>,
+    /// The first owner that did not store the batch.
+    failed_owner: Option<NodeId>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
 }
@@ -48,12 +52,14 @@ impl BatchAcks {
     }
 
     /// Returns the client's error for a batch that has failed.
-    fn error(&self) -> WriteError {
+    fn error(&self, nodes: &dyn Nodes) -> WriteError {
         match &self.error {
             _ if self.is_dropped => WriteError::shard_dropped(),
             Some(error @ WriteError::TooLarge(_)) => error.clone(),
             // Some owners have stored the batch, or still may.
-            _ if self.acked + self.outstanding > 0 => WriteError::too_few_replicas(),
+            _ if let Some(owner) = self.failed_owner.filter(|_| self.acked + self.outstanding > 0) => {
+                too_few_replicas(self.required_acks, owner, nodes)
+            }
             Some(WriteError::ConsistencyNotMet(reason)) => {
                 WriteError::ConsistencyNotMet(format!("write failed: {reason}"))
             }
@@ -62,6 +68,14 @@ impl BatchAcks {
             None => WriteError::ConsistencyNotMet("write failed".to_owned()),
         }
     }
+}
+
+/// Returns the error for a batch that needs `required` owners, and that `owner` has not stored. It does not
+/// quote that owner's error, because clients would classify the whole write by words such as "disk full".
+pub(super) fn too_few_replicas(required: usize, owner: NodeId, nodes: &dyn Nodes) -> WriteError {
+    let is_unreachable = owner != nodes.local_id() && nodes.state(owner) == NodeState::Unreachable;
+    let state = if is_unreachable { "is unreachable" } else { "did not confirm the write" };
+    WriteError::too_few_replicas(required, &format!("node {} {state}", nodes.name(owner)))
 }
 
 impl AckTracker {
@@ -75,6 +89,7 @@ impl AckTracker {
                 outstanding,
                 eligible_owners: outstanding,
                 error: None,
+                failed_owner: None,
                 is_dropped: false,
             }
         });
@@ -94,8 +109,9 @@ impl AckTracker {
     }
 
     /// Like [`record_ack`](Self::record_ack).
-    pub(super) fn record_rejection(&self, batch_index: usize, error: WriteError) {
+    pub(super) fn record_rejection(&self, batch_index: usize, owner: NodeId, error: WriteError) {
         self.record_response(batch_index, |batch_acks| {
+            batch_acks.failed_owner.get_or_insert(owner);
             if !matches!(error, WriteError::TooLarge(_)) {
                 batch_acks.error.get_or_insert(error);
                 return;
@@ -137,12 +153,12 @@ impl AckTracker {
 
     /// Returns each batch's error, or `None` if it has met the level. If one batch has failed, the batches
     /// still in flight get its error instead of a timeout.
-    pub(crate) fn errors(&self) -> Vec<Option<WriteError>> {
+    pub(crate) fn errors(&self, nodes: &dyn Nodes) -> Vec<Option<WriteError>> {
         let batch_acks = self.batch_acks.borrow();
-        let first_error = batch_acks.iter().find(|batch_acks| batch_acks.has_failed()).map(BatchAcks::error);
+        let first_error = batch_acks.iter().find(|it| it.has_failed()).map(|it| it.error(nodes));
         let error = |batch_acks: &BatchAcks| match batch_acks {
             met if met.is_consistency_met() => None,
-            failed if failed.has_failed() => Some(failed.error()),
+            failed if failed.has_failed() => Some(failed.error(nodes)),
             _ => Some(first_error.clone().unwrap_or(WriteError::Timeout)),
         };
         batch_acks.iter().map(error).collect()

@@ -62,7 +62,7 @@ impl Delivery {
 
     pub(super) fn record_rejection(&self, index: usize, error: WriteError) {
         if self.counts_for(index) {
-            self.acks.record_rejection(index, error);
+            self.acks.record_rejection(index, self.node, error);
         }
     }
 

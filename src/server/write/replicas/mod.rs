@@ -275,7 +275,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             if !all_shards_exist || meta.index != sent_at {
                 acks.fail_dropped_shards(&sent, &meta);
             }
-            let errors = acks.errors();
+            let errors = acks.errors(&*peers.nodes);
             acks.deliveries.acknowledge(&sent, |index| errors[index].is_none(), self.local.lagging());
             // A former owner rejects its batch, which also fails the batches that are still in flight.
             let should_retry = meta.index != sent_at

@@ -10,6 +10,7 @@ use tidemark_engine::data::Version;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::acks::too_few_replicas;
 use crate::cluster::{NodeState, Nodes};
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
@@ -59,7 +60,7 @@ impl RetryFilter {
                 "write failed: node {} is unreachable",
                 nodes.name(first_unreachable)
             )),
-            _ => WriteError::too_few_replicas(),
+            _ => too_few_replicas(consistency.required_acks(owners), first_unreachable, nodes),
         })
     }
 }

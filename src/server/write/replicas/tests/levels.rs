@@ -6,7 +6,8 @@ use super::*;
 #[test]
 fn levels_count_acks_and_missed_writes_are_hinted() {
     let unreachable_error = "write failed: node 3 is unreachable";
-    let too_few_error = "write failed: too few replicas responded for the consistency level";
+    let [needs_two, needs_three] =
+        [2, 3].map(|count| WriteError::too_few_replicas(count, "node 3 is unreachable").to_string());
     let check = |owners: &[u64], unreachable: &[u64], expected: [&str; 4]| {
         for (level, expected) in LEVELS.into_iter().zip(expected) {
             let conditions: Vec<_> = unreachable.iter().map(|node| (*node, Condition::Unreachable)).collect();
@@ -14,6 +15,11 @@ fn levels_count_acks_and_missed_writes_are_hinted() {
                 metadata_with(&owners.iter().map(|node| (*node, OwnerState::Serving)).collect::<Vec<_>>(), 1);
             let report = write_to(meta, &conditions, level, "m v=1 1");
             let message = report.result.as_ref().map_or_else(String::as_str, |_| "");
+            // The error may name either of two unreachable nodes.
+            let message = match unreachable {
+                [2, 3] => message.replace("node 2", "node 3"),
+                _ => message.to_owned(),
+            };
             assert_eq!(
                 message, expected,
                 "{level:?} with owners {owners:?} and unreachable nodes {unreachable:?}"
@@ -33,9 +39,9 @@ fn levels_count_acks_and_missed_writes_are_hinted() {
         }
     };
     check(&[1, 2, 3], &[], ["", "", "", ""]);
-    check(&[1, 2, 3], &[3], ["", "", "", too_few_error]);
-    check(&[1, 2, 3], &[2, 3], ["", "", too_few_error, too_few_error]);
-    check(&[2, 3], &[3], ["", "", too_few_error, too_few_error]);
+    check(&[1, 2, 3], &[3], ["", "", "", &needs_three]);
+    check(&[1, 2, 3], &[2, 3], ["", "", &needs_two, &needs_three]);
+    check(&[2, 3], &[3], ["", "", &needs_two, &needs_two]);
     check(&[3], &[3], ["", unreachable_error, unreachable_error, unreachable_error]);
 }
 
