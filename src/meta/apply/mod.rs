@@ -41,7 +41,7 @@ use super::shard_group;
 use super::users::NO_PASSWORD;
 
 /// Name of the retention policy that is created with a new database.
-pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
+pub const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
 pub const DEFAULT_REPLICAS_MAX: u32 = 3;
 

@@ -225,9 +225,10 @@ impl JsonEncoder {
 
     pub(crate) fn end_statement(&mut self, error: Option<&str>) {
         let Some(id) = self.statement_id.take() else { return };
-        // A failed statement returns only its error, unless some of its output was already sent.
+        // A failed statement returns only its error and any advice that the client asked for, unless some of
+        // its output was already sent.
         if error.is_some() && self.discard_rows(id) {
-            self.messages.clear();
+            self.messages.retain(|(level, _)| level == "advice");
         }
         self.close_series(false);
         if error.is_some() && self.is_chunked() && self.series_written > 0 {

@@ -16,6 +16,7 @@ mod into;
 pub(crate) mod node_environment;
 pub(crate) mod node_status;
 pub(crate) mod normalize;
+mod policy_conflict;
 mod statistics;
 pub(crate) mod subscription;
 mod token;

@@ -99,3 +99,47 @@ fn statements_that_can_be_right_run_and_get_advice() {
         );
     }
 }
+
+#[test]
+fn conflict_with_a_retention_policy_keeps_its_error_and_gets_advice() {
+    const CONFLICT: &str = "retention policy conflicts with an existing policy";
+    let node = node_with_points();
+    node.client().query("", "CREATE RETENTION POLICY r ON d DURATION 1d REPLICATION 1");
+    for (statement, error, advice) in [
+        (
+            "CREATE DATABASE d WITH DURATION 3d",
+            CONFLICT,
+            "exists with DURATION INF REPLICATION 1 SHARD DURATION 168h0m0s; to change it, use ALTER \
+             RETENTION POLICY autogen ON d with the new settings",
+        ),
+        (
+            "CREATE DATABASE d WITH DURATION 3d NAME other",
+            CONFLICT,
+            "CREATE RETENTION POLICY other ON d with its settings and DEFAULT",
+        ),
+        (
+            "CREATE RETENTION POLICY r ON d DURATION 2d REPLICATION 1",
+            "retention policy already exists",
+            "ALTER RETENTION POLICY r ON d with the new settings",
+        ),
+        (
+            "CREATE RETENTION POLICY r ON d DURATION 1d REPLICATION 1 DEFAULT",
+            CONFLICT,
+            "ALTER RETENTION POLICY r ON d with the new settings and DEFAULT",
+        ),
+    ] {
+        let result = |parameters: &str| {
+            let path = format!("/query?q={}{parameters}", encode(statement));
+            let body = node.client().request("POST", &path, &[], b"").body;
+            serde_json::from_str::<Value>(&body).expect(&body)["results"][0].take()
+        };
+        assert_eq!(result(""), serde_json::json!({"statement_id": 0, "error": error}));
+        for advised in ["&advice=true", "&advice=true&chunked=true"].map(result) {
+            assert_eq!(advised["error"], error);
+            assert!(
+                advised["messages"][0]["text"].as_str().is_some_and(|it| it.ends_with(advice)),
+                "{advised}"
+            );
+        }
+    }
+}

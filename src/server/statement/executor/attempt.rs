@@ -28,7 +28,7 @@ use crate::cores::Cores;
 use crate::read::{FailedNodes, FanOut};
 use crate::statement::admission::{Admission, lists_schema};
 use crate::statement::delete::check_clock;
-use crate::statement::{Context, aliases, ddl, execute, into, normalize, token};
+use crate::statement::{Context, aliases, ddl, execute, into, normalize, policy_conflict, token};
 
 /// The approximate memory of any running statement: its futures, its plan and its small buffers.
 const STATEMENT_BYTES: u64 = 24 << 10;
@@ -242,6 +242,12 @@ impl Executor {
                     yield_budget: Default::default(),
                 };
                 let result = execute(statement, &context, source, &inner.environment, sink).await;
+                let error = result.as_ref().err().filter(|_| job.request.wants_advice);
+                let advice =
+                    error.and_then(|it| policy_conflict::advice(other, it, &inner.cores.view().current()));
+                if let Some(advice) = advice {
+                    sink.message("advice", &advice).await?;
+                }
                 match lists_schema(statement.original()) {
                     true => result.map_err(tidemark_query::show::with_listing_advice),
                     false => result,
