@@ -40,6 +40,11 @@ pub(super) fn status(status: &Status) {
         outln!("note: rebalancing is paused");
     }
     status.problem_list.iter().for_each(problem);
+    // A removal needs a leader.
+    if status.leader.is_some() {
+        let unreachable = status.problem_list.iter().filter(|it| it.kind == "node_unreachable");
+        unreachable.flat_map(|it| &it.nodes).for_each(|node| removal_note(node));
+    }
     if status.problem_list.is_empty() {
         // A server below feature level 5 sends only these.
         status.problems.iter().for_each(|problem| outln!("PROBLEM: {problem}"));
@@ -62,6 +67,14 @@ fn problem(problem: &Problem) {
     }
     problem.range_texts().iter().for_each(|range| outln!("  data: {range}"));
     outln!("  next step: {}", problem.next_step);
+}
+
+/// This is not a next step, because only the operator can tell a node that is gone from one that is cut off.
+fn removal_note(node: &str) {
+    outln!(
+        "note: only if node {node} is stopped for good, remove it: `tidemarkd cluster remove -dry-run \
+         {node}` lists what would be lost"
+    );
 }
 
 /// `node` is the name that the operator gave, here and below.

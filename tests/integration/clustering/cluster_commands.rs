@@ -58,6 +58,17 @@ fn status_and_can_stop_follow_an_outage() {
 }
 
 #[test]
+fn status_leads_to_the_removal_of_a_stopped_node() {
+    let first = Node::start_member("");
+    let mut stray = Node::start_member(&first.bind_address);
+    wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
+    stray.stop();
+    let command = format!("remove -dry-run {}", stray.bind_address);
+    wait_for_answer(&first, "status", 2, &format!("`tidemarkd cluster {command}`"));
+    wait_for_answer(&first, &command, 0, "can be removed");
+}
+
+#[test]
 fn node_with_only_replicas_is_removed_only_by_force() {
     let [first, second, mut third] = three_nodes();
     wait_for_three_voters([&first, &second, &third]);
