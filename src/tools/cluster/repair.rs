@@ -71,6 +71,9 @@ fn print_report(report: &RepairReport) {
         outln!("PROBLEM: the node cannot confirm that its metadata is current, so there may be more shards");
     }
     outln!("{}", summary(report));
+    if !report.is_success() {
+        outln!("repair incomplete: fix the problems above, and run the command again");
+    }
 }
 
 fn row(it: &UnverifiedShard) -> [String; 6] {

@@ -20,8 +20,8 @@ use crate::common::work_dir::WorkDir;
 pub(super) fn files(args: &ImportArgs, source: Source, target: &Target, mut plan: Plan) -> Result<bool> {
     progress::plan_gaps(&source, Line::Missing, &mut plan);
     let groups = Vec::from_iter(source.importable_groups());
-    with_target(args, target, plan, |client, temp| {
-        Ok(verify::files(&source, &groups, client, temp, Mode::Exact)? == Verdict::Verified)
+    with_target(args, target, plan, |client, temp, is_complete| {
+        Ok(verify::files(&source, &groups, client, temp, Mode::Exact, is_complete)? == Verdict::Verified)
     })
 }
 
@@ -38,15 +38,16 @@ pub(super) fn running(args: &ImportArgs, target: &Target, state: &State, mut pla
         let has_query = target.meta.databases.iter().any(|it| !it.continuous_queries.is_empty());
         plan.extend(Line::Conflict, refuse_replace(None, has_query, state, &target.meta));
     }
-    with_target(args, target, plan, |client, _| verify::running(&url, client, replace))
+    with_target(args, target, plan, |client, _, _| verify::running(&url, client, replace))
 }
 
-/// Prints the plan, and calls `compare` with a client and a temporary directory.
+/// Prints the plan, and calls `compare` with a client, a temporary directory, and whether the plan is
+/// complete.
 fn with_target(
     args: &ImportArgs,
     target: &Target,
     mut plan: Plan,
-    compare: impl FnOnce(&AdminClient, &Path) -> Result<bool>,
+    compare: impl FnOnce(&AdminClient, &Path, bool) -> Result<bool>,
 ) -> Result<bool> {
     if target.meta.nodes.is_empty() {
         plan.push(
@@ -61,6 +62,7 @@ fn with_target(
             .map(WorkDir::path)
             .or(target.data_dir())
             .map_or_else(TempDir::new, TempDir::new_in)?;
-        Ok(target.with_client(temp.path(), |client| compare(client, temp.path()))? && is_complete)
+        Ok(target.with_client(temp.path(), |client| compare(client, temp.path(), is_complete))?
+            && is_complete)
     })
 }

@@ -117,7 +117,10 @@ impl Importer<'_> {
         let groups = Vec::from_iter(self.source.groups.iter().filter(|group| ids.contains(&group.id)));
         let verdict = match self.ignore_missing {
             true => Verdict::Verified,
-            false => verify::files(self.source, &groups, self.target, self.scratch, Mode::Superset)?,
+            false => {
+                let is_complete = self.source.missing().is_empty();
+                verify::files(self.source, &groups, self.target, self.scratch, Mode::Superset, is_complete)?
+            }
         };
         let message = match verdict {
             Verdict::Verified => {

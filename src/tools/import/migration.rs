@@ -151,7 +151,8 @@ impl Migration {
 
     /// `is_complete` says whether the plan is.
     pub(super) fn run(mut self, target: &AdminClient, work: &WorkDir, mut is_complete: bool) -> Result<bool> {
-        match self.compared.as_ref().map(|_| self.compare(target, work, Mode::Superset)).transpose()? {
+        let verdict = self.compared.as_ref().map(|_| self.compare(target, work, Mode::Superset, is_complete));
+        match verdict.transpose()? {
             Some(Verdict::Different) => {
                 return Err(
                     "nothing was changed; add missing values by leaving out -finish and -verify, or, \
@@ -184,7 +185,7 @@ impl Migration {
         if let Step::Import { pass, verify } = self.step {
             totals = self.import(pass, target, work, skipped)?;
             is_complete &= totals.is_complete()
-                && (!verify || self.compare(target, work, Mode::Exact)? == Verdict::Verified);
+                && (!verify || self.compare(target, work, Mode::Exact, is_complete)? == Verdict::Verified);
         }
         is_complete &= metadata.failures.is_empty();
         let is_last = self.services.is_some();
@@ -221,13 +222,19 @@ impl Migration {
         Ok(is_complete)
     }
 
-    fn compare(&self, target: &AdminClient, work: &WorkDir, mode: Mode) -> Result<Verdict> {
+    fn compare(
+        &self,
+        target: &AdminClient,
+        work: &WorkDir,
+        mode: Mode,
+        is_complete: bool,
+    ) -> Result<Verdict> {
         // The comparison skips that database, and extends to the times between groups only if it gets all.
         let groups = self.source.importable_groups().filter(|group| {
             group.database == MONITOR_DATABASE
                 || self.compared.as_ref().is_none_or(|it| it.contains(&group.id))
         });
-        verify::files(&self.source, &Vec::from_iter(groups), target, work.path(), mode)
+        verify::files(&self.source, &Vec::from_iter(groups), target, work.path(), mode, is_complete)
     }
 
     fn create_containers(&mut self, target: &AdminClient) -> Result<Outcome> {

@@ -141,7 +141,8 @@ fn repair_checks_its_selection_and_lists_a_corrupt_only_replica() {
     for file in find_files(node.data_root(), "tsm") {
         std::fs::write(file, "garbage").expect("failed to overwrite a file");
     }
-    assert_eq!(cluster(&node, "repair").prints("the only replica has a corrupt file").code, Some(2));
+    let failed = cluster(&node, "repair").prints("the only replica has a corrupt file");
+    assert_eq!(failed.prints(" failed)\nrepair incomplete: ").code, Some(2));
     cluster(&node, "repair -database empty").succeeds().prints("0 of 0 shards");
     cluster(&node, "repair -database empty -shard 1").fails_with("has no shard 1");
     cluster(&node, "repair -database other").fails_with("database not found");

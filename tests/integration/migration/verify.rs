@@ -131,6 +131,17 @@ fn values_outside_their_group_are_compared_and_corruption_is_reported() {
 }
 
 #[test]
+fn source_with_a_missing_shard_is_not_called_verified() {
+    let (source, target) = (Repository::new(), Node::start(QUIET));
+    create_source(&source.path, Format::Directory, &metadata());
+    fs::remove_dir_all(source.path.join("data/d/autogen/2")).expect("failed to delete the directory");
+    import(&source, &target, "-ignore-missing").succeeds();
+    let run = import(&source, &target, "-verify").fails_with("\nincomplete: ");
+    assert!(!run.text.contains("verified"), "{}", run.text);
+    import(&source, &target, "-verify -ignore-missing").succeeds().prints("\nverified: ");
+}
+
+#[test]
 fn finish_advises_adding_values_only_if_some_are_missing() {
     let (source, target) = (Repository::new(), Node::start(QUIET));
     create_source(&source.path, Format::Directory, &metadata());

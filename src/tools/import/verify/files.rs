@@ -24,15 +24,18 @@ use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
 
 /// Compares `groups` with the target. If they are all of the source's, the times between them are compared
-/// too. Temporary files go into the directory `scratch`.
+/// too. Temporary files go into the directory `scratch`. `is_complete` is false if the command has reported
+/// something as missing, which changes the summary but not the verdict.
 pub(crate) fn files(
     source: &Source,
     groups: &[&SourceGroup],
     client: &AdminClient,
     scratch: &Path,
     mode: Mode,
+    is_complete: bool,
 ) -> Result<Verdict> {
     let (target, mut report) = (Server::new(&client.connection, false), Report::new(mode));
+    report.follows_missing = !is_complete;
     let selected = BTreeSet::from_iter(groups.iter().map(|group| group.id));
     let is_whole = source.importable_groups().all(|group| selected.contains(&group.id));
     for database in source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE) {

@@ -24,6 +24,8 @@ pub(super) struct Report {
     pub mode: Mode,
     /// Whether values that only Tidemark has are expected in the current window.
     pub allows_extra: bool,
+    /// Whether the command has already reported something as missing, and so fails even without differences.
+    pub follows_missing: bool,
     pub compared: u64,
     pub copied: u64,
     policy: String,
@@ -123,7 +125,13 @@ impl Report {
                      to keep expired points, extend their retention policy before Tidemark deletes them"
                 );
             }
-            outln!("verified: Tidemark has all {compared} values of the source");
+            match self.follows_missing {
+                false => outln!("verified: Tidemark has all {compared} values of the source"),
+                true => outln!(
+                    "incomplete: the {compared} values that were compared match, but something else is \
+                     MISSING above; fix that, and run the command again"
+                ),
+            }
             return Verdict::Verified;
         }
         outln!("not verified: {compared} values compared, {}; {failures} errors", describe(totals));
