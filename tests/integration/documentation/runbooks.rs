@@ -3,15 +3,14 @@
 //! A `toml` block sets up a new machine. Each line of an `sh` block runs in bash and must succeed, except
 //! that the test plays the parts of `ssh`, `systemctl` and `apt`. Host names become loopback addresses.
 
+mod bash;
 mod first_tasks;
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::process::{Command, Stdio};
 
 use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
 use crate::support::points::execute;
-use crate::support::{Node, WAIT_TIMEOUT, manual_page, wait_until};
+use crate::support::{Node, manual_page, wait_until};
 
 const DOMAIN: &str = ".example.org";
 
@@ -110,18 +109,8 @@ impl Site {
     }
 
     fn bash(&self, script: &str) -> String {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_tidemarkd")).with_file_name("");
-        let output = Command::new("timeout")
-            .args([&WAIT_TIMEOUT.as_secs().to_string(), "bash", "-euc", &format!("exec 2>&1; {script}")])
-            .env_clear()
-            .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default()))
-            .env("CLUSTER", format!("http://{}", self.machines["db1"].client().address))
-            .stdin(Stdio::null())
-            .output()
-            .expect("failed to run bash");
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{script}: {}\n{text}", output.status);
-        text
+        let cluster = format!("http://{}", self.machines["db1"].client().address);
+        bash::run("set -eu", script, |command| command.env("CLUSTER", cluster))
     }
 
     fn status(&self) -> serde_json::Value {

@@ -1,10 +1,9 @@
 //! Pastes the commands for a new operator's first tasks into one shell, as a reader would.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
-use std::process::{Command, Stdio};
 
-use crate::support::{Node, WAIT_TIMEOUT, manual_page};
+use super::bash;
+use crate::support::{Node, manual_page};
 
 /// Returns the `sh` blocks between a heading and the next one.
 fn blocks(page: &str, heading: &str) -> Vec<&'static str> {
@@ -15,21 +14,9 @@ fn blocks(page: &str, heading: &str) -> Vec<&'static str> {
 
 /// Runs `script` in an empty home directory, and returns its output. Every command must succeed.
 fn paste(script: &str) -> String {
-    const PRELUDE: &str = "exec 2>&1; set -eu -o pipefail; trap 'kill $(jobs -p) || true; wait' EXIT";
-    let binaries = Path::new(env!("CARGO_BIN_EXE_tidemarkd")).with_file_name("");
+    const PRELUDE: &str = "set -eu -o pipefail; trap 'kill $(jobs -p) || true; wait' EXIT";
     let home = tempfile::tempdir().expect("failed to create a temporary directory");
-    let output = Command::new("timeout")
-        .args([&WAIT_TIMEOUT.as_secs().to_string(), "bash", "-c", &format!("{PRELUDE}\n{script}")])
-        .env_clear()
-        .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default()))
-        .env("HOME", home.path())
-        .current_dir(home.path())
-        .stdin(Stdio::null())
-        .output()
-        .expect("failed to run bash");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{script}: {}\n{text}", output.status);
-    text
+    bash::run(PRELUDE, script, |command| command.env("HOME", home.path()).current_dir(home.path()))
 }
 
 #[test]
