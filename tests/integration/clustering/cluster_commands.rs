@@ -58,6 +58,17 @@ fn status_and_can_stop_follow_an_outage() {
 }
 
 #[test]
+fn status_leads_to_the_removal_of_a_stopped_node() {
+    let first = Node::start_member("");
+    let mut stray = Node::start_member(&first.bind_address);
+    wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
+    stray.stop();
+    let command = format!("remove -dry-run {}", stray.bind_address);
+    wait_for_answer(&first, "status", 2, &format!("`tidemarkd cluster {command}`"));
+    wait_for_answer(&first, &command, 0, "can be removed");
+}
+
+#[test]
 fn node_with_only_replicas_is_removed_only_by_force() {
     let [first, second, mut third] = three_nodes();
     wait_for_three_voters([&first, &second, &third]);
@@ -130,7 +141,8 @@ fn repair_checks_its_selection_and_lists_a_corrupt_only_replica() {
     for file in find_files(node.data_root(), "tsm") {
         std::fs::write(file, "garbage").expect("failed to overwrite a file");
     }
-    assert_eq!(cluster(&node, "repair").prints("the only replica has a corrupt file").code, Some(2));
+    let failed = cluster(&node, "repair").prints("the only replica has a corrupt file");
+    assert_eq!(failed.prints(" failed)\nrepair incomplete: ").code, Some(2));
     cluster(&node, "repair -database empty").succeeds().prints("0 of 0 shards");
     cluster(&node, "repair -database empty -shard 1").fails_with("has no shard 1");
     cluster(&node, "repair -database other").fails_with("database not found");
