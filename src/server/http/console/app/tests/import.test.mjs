@@ -152,6 +152,44 @@ test(
   }),
 )
 
+const POINT = 'm v=1 1700000000000000000\n'
+test(
+  'the dialog shows a last line that may be cut off, which can still be imported',
+  withPage(async () => {
+    await prepare('CREATE DATABASE d')
+    await choose(POINT + 'm v=2 17000')
+    await dialog().waitFor()
+    assert.match(await dialog().innerText(), /The file may be cut off[^]*line 2,[^]*\nm v=2 17000\n/)
+    assert.deepEqual(await accessibilityProblems(page, 'cut off'), [])
+    assert.deepEqual(await rows('SHOW SERIES'), [])
+    assert.match(await finish(), /^Imported data.txt/)
+    assert.deepEqual(await rows('SELECT v FROM m'), [
+      [17000, 2],
+      [17e17, 1],
+    ])
+  }),
+)
+
+for (const [name, content, shown] of [
+  ['a line break', POINT, null],
+  ['a comment', POINT + '# end', null],
+  ['a statement', POINT + '# DDL\nCREATE DATABASE d', null],
+  ['a point that spans lines', POINT + 'm s="a\nb" 17', 'm s="a\nb" 17'],
+  ['a long point', `m s="${'a'.repeat(1000)}" 17`, `…${'a'.repeat(296)}" 17`],
+  ['a point in UTF-16', Buffer.from(POINT + 'm v=2 17', 'utf16le'), 'm v=2 17'],
+  ['a point in gzip', gzipSync(POINT + 'm v=2 17'), 'm v=2 17'],
+])
+  test(
+    `a file that ends with ${name} ${shown ? 'may be' : 'is not'} cut off`,
+    withPage(async () => {
+      await prepare('CREATE DATABASE d')
+      await choose(content)
+      await dialog().waitFor()
+      const line = dialog().locator('.notice', { hasText: 'may be cut off' }).locator('pre')
+      assert.deepEqual(await line.allInnerTexts(), shown ? [shown] : [])
+    }),
+  )
+
 const MANY_LINES = 'm v=1 1\n'.repeat(20_000)
 for (const [name, content, message] of [
   ['invalid UTF-8', Buffer.from(MANY_LINES + 'm,t=\xfc v=1', 'latin1'), /Line 20001 [^]* -raw -database d/],

@@ -11,6 +11,8 @@ export type Line = {
   number: number
   /** Whether it has an open quote or a trailing backslash, so that no line may follow it in a request. */
   isUnterminated: boolean
+  /** Set if the text ends within this line. */
+  lacksLineBreak?: true
 }
 
 /**
@@ -80,7 +82,7 @@ export async function* readLines(blocks: AsyncIterable<string>): AsyncGenerator<
       // Concatenated files may each start with a byte order mark.
       while (pending[at] === '\ufeff') at++
       let end = endOfPhysicalLine(pending, at)
-      const line = { text: pending.slice(at, end), number: number++, isUnterminated: false }
+      const line: Line = { text: pending.slice(at, end), number: number++, isUnterminated: false }
       while (line.text.endsWith('\r')) line.text = line.text.slice(0, -1)
       if (!isBlankOrComment(line.text) && isOpen(line.text)) {
         const point = match(POINT, pending, at)?.[0] ?? invalidPoint(pending, at)
@@ -91,6 +93,7 @@ export async function* readLines(blocks: AsyncIterable<string>): AsyncGenerator<
         }
         line.isUnterminated = isOpen(line.text)
       }
+      if (end === pending.length) line.lacksLineBreak = true
       lines.push(line)
       at = end + 1
     }

@@ -1,6 +1,6 @@
 // Reads a whole file and works out what importing it will do. Nothing here changes the server.
 import { queryColumn, quoteIdent } from '../api'
-import { timestampOf } from './lines'
+import { type Line, timestampOf } from './lines'
 import { FileError, readText } from './source'
 import { type Outcome, type Statement, StatementRunner, listPolicies, parseStatements } from './statements'
 import { type Target, readSteps } from './steps'
@@ -15,6 +15,8 @@ export type Plan = {
   statements: (Statement & { outcome: Outcome })[]
   /** The first timestamp, which shows whether the precision is right. */
   timestamp?: string
+  /** The last line, if it is a point without a line break. A point that was cut off can still be valid. */
+  doubtfulLine?: Line
 }
 
 /** Throws `FileError` if the file cannot be imported. Only an admin can create missing databases. */
@@ -27,6 +29,7 @@ export async function planImport(
   const destinations = new Map<string, Target & { lines: number }>()
   const inFile: Statement[] = []
   let timestamp: string | undefined
+  let doubtfulLine: Line | undefined
   for await (const step of readSteps(readText(file, onRead), selected)) {
     if (!('lines' in step)) {
       inFile.push(step)
@@ -37,6 +40,7 @@ export async function planImport(
     const key = JSON.stringify([db, policy])
     destinations.set(key, { db, policy, lines: lines.length + (destinations.get(key)?.lines ?? 0) })
     for (const line of lines) timestamp ??= timestampOf(line.text)
+    doubtfulLine = lines.find(line => line.lacksLineBreak)
   }
   if (!destinations.size && !inFile.length) throw new FileError('The file has no points or statements.')
 
@@ -57,5 +61,13 @@ export async function planImport(
   const statements = []
   for (const statement of [...creations, ...inFile])
     statements.push({ ...statement, outcome: await preview.run(statement) })
-  return { file, selected, destinations: [...destinations.values()], creations, statements, timestamp }
+  return {
+    file,
+    selected,
+    destinations: [...destinations.values()],
+    creations,
+    statements,
+    timestamp,
+    doubtfulLine,
+  }
 }

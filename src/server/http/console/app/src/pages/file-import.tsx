@@ -4,6 +4,7 @@ import { useState } from 'preact/hooks'
 import { navigate } from '../address'
 import { askConfirmation } from '../dialog'
 import { countOf, formatBytes, formatCount, formatTimestamp } from '../format'
+import type { Line } from '../import/lines'
 import { type Plan, planImport } from '../import/plan'
 import { Import } from '../import/run'
 import { FileError } from '../import/source'
@@ -11,6 +12,9 @@ import type { Target } from '../import/steps'
 import { PrecisionPicker, timestampMs } from '../precision'
 import { clearSchemaCache } from '../schema'
 import { loadDatabases, session, showToast } from '../session'
+
+/** About as much of a line as the dialog shows without scrolling. */
+const LINE_CHARS_SHOWN = 300
 
 type Status = {
   file: File
@@ -91,7 +95,7 @@ function confirmPlan(plan: Plan, isOnboarding?: boolean): Promise<boolean> {
 }
 
 function PlanDetails({ plan, otherDatabases }: { plan: Plan; otherDatabases: string[] }) {
-  const { selected, destinations, statements, timestamp } = plan
+  const { selected, destinations, statements, timestamp, doubtfulLine } = plan
   const executed = statements.flatMap(({ text, withoutDefault, outcome }) =>
     outcome.kind === 'succeeded' ? [text] : outcome.ranWithoutDefault ? [withoutDefault!] : [],
   )
@@ -111,6 +115,7 @@ function PlanDetails({ plan, otherDatabases }: { plan: Plan; otherDatabases: str
       {statements.some(({ text }) => /^(?:DROP|DELETE)\b/i.test(text)) && (
         <p class="error">The file has DROP or DELETE statements, which cannot be undone.</p>
       )}
+      {doubtfulLine && <CutOffNotice line={doubtfulLine} />}
       <ul tabIndex={0}>
         {destinations.map(({ db, policy, lines }) => (
           <li>
@@ -124,6 +129,15 @@ function PlanDetails({ plan, otherDatabases }: { plan: Plan; otherDatabases: str
     </div>
   )
 }
+
+/** Shows only the end of a long line, because that is where it would be cut. */
+const CutOffNotice = ({ line: { text, number } }: { line: Line }) => (
+  <div class="notice">
+    <b>The file may be cut off.</b> Its last line, line {number}, has no line break. If the line is
+    incomplete, it can be written with a wrong time or value. Check it before you import:
+    <pre tabIndex={0}>{text.length > LINE_CHARS_SHOWN ? '…' + text.slice(-LINE_CHARS_SHOWN) : text}</pre>
+  </div>
+)
 
 const Listing = ({ title, entries }: { title: string; entries: string[] }) =>
   entries.length ? (
