@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from .journal import Journal
-from .parts import PARTS, shortened
+from .parts import PARTS, divided, shortened
 from .runner import run
 
 # Settings that would make a part test something other than what the report says.
@@ -55,8 +55,9 @@ def main() -> int:
     parser.add_argument("--report", action="store_true", help="run nothing; needs a pass on this commit")
     parser.add_argument("--short", action="store_true", help="a rehearsal with fewer seeds and rounds")
     arguments = parser.parse_args()
-    parts = [shortened(part) for part in PARTS] if arguments.short else PARTS
-    for name in set(arguments.parts) - set(names):
+    shares = [share for part in PARTS for share in divided(part)]
+    parts = [shortened(part) for part in PARTS] if arguments.short else shares
+    for name in set(arguments.parts) - {*names, *(part.name for part in parts)}:
         parser.error(f"unknown part {name}; see --help")
     directory = Path(os.environ["TARGET_DIR"]) / "release-check"
     # A short run has its own results, so that they never stand in for a full one.
@@ -83,7 +84,8 @@ def main() -> int:
     for number in SIGNALS:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, interrupt)
-    wanted = [part for part in parts if part.name in arguments.parts] or unproven
+    named = [part for part in parts if {part.name, part.name.partition(".")[0]} & set(arguments.parts)]
+    wanted = named or unproven
     has_passed = run(wanted, journal, lambda: check_commit(journal.commit))
     print(f"\n{journal.report()}\nThe report and the logs are in {journal.logs}.")
     return int(not has_passed or bool(journal.open_parts()))

@@ -3,6 +3,9 @@
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
+# The seeds of the simulations differ from those of scripts/test.
+FIRST_SEED = 10001
+
 
 class Lane(IntEnum):
     """The lanes run at the same time, and each runs its parts in order. The value is the niceness."""
@@ -12,6 +15,15 @@ class Lane(IntEnum):
     SERVERS = 10
     # Builds, and tests in virtual time.
     BATCH = 19
+
+
+@dataclass(frozen=True)
+class Shares:
+    count: int
+    # The argument of each share, in seeds or seconds. Together they make the default length.
+    length: int
+    # The variable that sets the first seed, unless each run chooses a new one.
+    seed_variable: str | None = None
 
 
 @dataclass(frozen=True)
@@ -26,6 +38,8 @@ class Part:
     slow_status: int | None = None
     # What `--short` appends to the command.
     short_arguments: str = ""
+    # A full run divides a part of several hours, so that an interruption loses only one share.
+    shares: Shares | None = None
 
     @property
     def hours_max(self) -> int:
@@ -33,10 +47,15 @@ class Part:
         return 72 if self.short_arguments else 3
 
 
-def long(name: str, lane: Lane, short: str = "", setting: str = "") -> Part:
+def long(name: str, lane: Lane, short: str = "", setting: str = "", shares: Shares | None = None) -> Part:
     """Returns a part of scripts/test-long at its default length. `short` has the arguments of a short run."""
     command = f"{setting} scripts/test-long {name}".strip()
-    return Part(name, lane, command, short_arguments=short)
+    return Part(name, lane, command, short_arguments=short, shares=shares)
+
+
+def simulation(name: str, short: str, seed_variable: str, is_divided: bool = False) -> Part:
+    shares = Shares(8, 2500, seed_variable) if is_divided else None
+    return long(name, Lane.BATCH, short, f"{seed_variable}={FIRST_SEED}", shares)
 
 
 def arm64(name: str, steps: str, short: str = "") -> Part:
@@ -55,7 +74,18 @@ def shortened(part: Part) -> Part:
     return replace(part, command=f"{part.command} {part.short_arguments}".strip(), short_arguments="")
 
 
-# The seeds of the simulations differ from those of scripts/test.
+def divided(part: Part) -> list[Part]:
+    """Returns the shares of a part, such as `sim.1` and `sim.2`, or else the part itself."""
+    if (shares := part.shares) is None:
+        return [part]
+    parts = []
+    for index in range(shares.count):
+        seed = f"{shares.seed_variable}={FIRST_SEED + index * shares.length} " if shares.seed_variable else ""
+        command = f"{seed}scripts/test-long {part.name} {shares.length}"
+        parts.append(replace(part, name=f"{part.name}.{index + 1}", command=command, shares=None))
+    return parts
+
+
 PARTS = [
     Part("build", Lane.SERVERS, "cargo test --workspace --features sim --locked --no-run", None),
     Part("dist", Lane.BATCH, "scripts/package --archive 2.28", None),
@@ -89,7 +119,7 @@ PARTS = [
     Part("influxql", Lane.SERVERS, "scripts/checks/differential 7-20"),
     Part("influxql-cluster", Lane.SERVERS, "COPIES=2 DOWN=1 scripts/checks/differential 21-24"),
     Part("conformance", Lane.SERVERS, "scripts/checks/conformance cluster"),
-    long("fuzz", Lane.SERVERS, "10"),
+    long("fuzz", Lane.SERVERS, "10", shares=Shares(10, 60)),
     long("properties", Lane.SERVERS, "1"),
     long("released", Lane.SERVERS),
     long("epoll", Lane.SERVERS, "30"),
@@ -97,10 +127,10 @@ PARTS = [
     packaged("archive", Lane.SERVERS, "scripts/checks/test-archive"),
     packaged("sql", Lane.SERVERS, "scripts/test-long sql"),
     Part("test", Lane.SERVERS, "scripts/test --all"),
-    long("sim", Lane.BATCH, "100", "TIDEMARK_SIM_SEED=10001"),
-    long("clusters", Lane.BATCH, "300", "TIDEMARK_CLUSTER_SEED=10001"),
-    long("restores", Lane.BATCH, "500", "TIDEMARK_RESTORE_SEED=10001"),
-    long("raft", Lane.BATCH, "500", "TIDEMARK_RAFT_SEED=10001"),
+    simulation("restores", "500", "TIDEMARK_RESTORE_SEED"),
+    simulation("raft", "500", "TIDEMARK_RAFT_SEED"),
+    simulation("clusters", "300", "TIDEMARK_CLUSTER_SEED", is_divided=True),
+    simulation("sim", "100", "TIDEMARK_SIM_SEED", is_divided=True),
     long("laws", Lane.BATCH, "10000"),
     long("model", Lane.BATCH),
     arm64("arm64", "released pages package conformance"),

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 from .journal import Journal
-from .parts import PARTS, Lane, Part, shortened
+from .parts import PARTS, Lane, Part, divided, shortened
 from .runner import run
 
 
@@ -52,6 +52,15 @@ class RunnerTest(unittest.TestCase):
         self.assertEqual([part.name for part in PARTS if re.search(r"test-long \w+ \d", part.command)], [])
         kill = next(part for part in PARTS if part.name == "kill")
         self.assertEqual(shortened(kill).command, "scripts/test-long kill 30")
+
+    def test_shares_make_the_default_length_with_different_seeds(self) -> None:
+        script = (Path(__file__).parents[3] / "scripts/test-long").read_text()
+        defaults = dict(re.findall(r"^#   (\w+) .*\((\d+)", script, re.MULTILINE))
+        for part in [part for part in PARTS if part.shares]:
+            lengths = [int(share.command.split()[-1]) for share in divided(part)]
+            self.assertEqual(sum(lengths), int(defaults[part.name]), part.name)
+        second = divided(next(part for part in PARTS if part.name == "sim"))[1]
+        self.assertEqual(second.command, "TIDEMARK_SIM_SEED=12501 scripts/test-long sim 2500")
 
     def test_every_long_test_is_a_part(self) -> None:
         script = (Path(__file__).parents[3] / "scripts/test-long").read_text()
