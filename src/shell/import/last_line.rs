@@ -27,19 +27,11 @@ pub(crate) fn marks_export(line: &[u8]) -> bool {
         || is_policy && duration.is_some_and(|it| it.contains('h') && it.contains('m') && it.ends_with('s'))
 }
 
-/// Returns the measurement and the tags of a point, as they are written.
-pub(crate) fn series_key(line: &[u8]) -> String {
-    let end = memchr::memchr_iter(b' ', line).find(|at| !line[..*at].ends_with(b"\\"));
-    String::from_utf8_lossy(&line[..end.unwrap_or(line.len())]).into_owned()
-}
-
-/// Judges a point without a line break. `others` are the times of the points before it, and `last_series` is
-/// the [key](series_key) of the last of them.
+/// Judges a point without a line break. `others` are the times of the points before it.
 pub(crate) fn judge(
     line: &[u8],
     precision: Precision,
     others: Option<TimeSpan>,
-    last_series: &str,
     is_export: bool,
 ) -> LastLine {
     let time = times::of_line(line, precision);
@@ -53,18 +45,12 @@ pub(crate) fn judge(
     let has_shrunk =
         |span: TimeSpan, time: i64| if time > 0 { span.first >= recent } else { span.last <= -recent };
     match (others, time) {
-        (_, None) if is_export => LastLine::CutOff(EXPORT_ENDING),
-        // A series can start at any time, but an export does not go back in time within one.
-        (Some(span), Some(time @ 1..))
-            if is_export && !is_whole && has_shrunk(span, time) && series_key(line) == last_series =>
-        {
-            LastLine::CutOff(EXPORT_ENDING)
-        }
-        _ if is_export => LastLine::Doubtful(EXPORT_ENDING),
-        _ if is_whole => LastLine::Complete,
-        (Some(span), Some(time)) if has_shrunk(span, time) => {
+        (Some(span), Some(time)) if !is_whole && has_shrunk(span, time) => {
             LastLine::CutOff("it has no line break, and its timestamp has fewer digits than all others")
         }
+        (_, None) if is_export => LastLine::CutOff(EXPORT_ENDING),
+        _ if is_export => LastLine::Doubtful(EXPORT_ENDING),
+        _ if is_whole => LastLine::Complete,
         (Some(span), _) if span.last >= recent && time.is_none_or(|time| time > 0) => {
             LastLine::Doubtful("it has no line break, and no timestamp like the others")
         }
@@ -82,12 +68,12 @@ mod tests {
     #[track_caller]
     fn check(line: &str, others: &[i64], is_export: bool, expected: &str) {
         let others = others.iter().copied().fold(None, TimeSpan::with);
-        let verdict = format!("{:?}", judge(line.as_bytes(), Precision::Nanosecond, others, "m", is_export));
+        let verdict = format!("{:?}", judge(line.as_bytes(), Precision::Nanosecond, others, is_export));
         assert!(verdict.starts_with(expected), "{line:?} is {verdict}");
     }
 
     #[test]
-    fn no_part_of_a_line_that_continues_an_exported_series_is_written() {
+    fn no_part_of_an_exports_last_line_is_written() {
         let line = format!("m v=125 {RECENT}");
         for length in 1..line.len() {
             check(&line[..length], &[RECENT], true, "CutOff");
@@ -97,12 +83,9 @@ mod tests {
 
     #[test]
     fn export_can_end_near_1970() {
-        check("m v=1 2", &[], true, "Doubtful");
-        check("m v=1 2", &[1], true, "Doubtful");
-        check("m v=1 2", &[RECENT, 1], true, "Doubtful");
-        check("m v=1 -2", &[-RECENT], true, "Doubtful");
-        check("m,t=a v=1 2", &[RECENT], true, "Doubtful");
-        check("m\\ n v=1 2", &[RECENT], true, "Doubtful");
+        for others in [&[][..], &[1], &[RECENT, 1]] {
+            check("m v=1 2", others, true, "Doubtful");
+        }
     }
 
     #[test]
@@ -120,10 +103,7 @@ mod tests {
         }
         check("m v=1 -1700", &[-RECENT], false, "CutOff");
         let others = TimeSpan::with(None, RECENT);
-        assert!(matches!(
-            judge(b"m v=1 170000000", Precision::Second, others, "m", false),
-            LastLine::CutOff(_)
-        ));
+        assert!(matches!(judge(b"m v=1 170000000", Precision::Second, others, false), LastLine::CutOff(_)));
     }
 
     #[test]

@@ -54,9 +54,6 @@ pub(crate) struct Position {
     /// The times of the stored points.
     #[serde(default)]
     pub times: Option<TimeSpan>,
-    /// The series key of the last point that was sent.
-    #[serde(default)]
-    pub last_series: String,
     /// The precision of the timestamps. Releases up to 0.2.0 do not save it.
     #[serde(default)]
     pub precision: Option<String>,

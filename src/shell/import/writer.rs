@@ -322,9 +322,6 @@ impl<'a> Writer<'a> {
         let stored = lines.clone().filter(|index| !rejected.contains_key(&(index - lines.start)));
         let stored = stored.filter_map(|index| times::of_line(batch.line(index), self.precision));
         self.position.times = stored.fold(self.position.times, TimeSpan::with);
-        if let Some(last) = lines.clone().next_back() {
-            self.position.last_series = last_line::series_key(batch.line(last));
-        }
         if !self.has_warned_of_1970
             && !self.is_csv()
             && let Some(warning) = self.position.times.and_then(|span| span.wrong_precision(self.precision))
@@ -340,11 +337,7 @@ impl<'a> Writer<'a> {
         let pending =
             (0..self.batch.len()).filter_map(|at| times::of_line(self.batch.line(at), self.precision));
         let others = pending.fold(self.position.times, TimeSpan::with);
-        let series = match self.batch.len().checked_sub(1) {
-            Some(last) => last_line::series_key(self.batch.line(last)),
-            None => self.position.last_series.clone(),
-        };
-        let cause = match last_line::judge(line, self.precision, others, &series, self.position.is_export) {
+        let cause = match last_line::judge(line, self.precision, others, self.position.is_export) {
             LastLine::CutOff(cause) => cause,
             LastLine::Doubtful(cause) => {
                 self.warn_of_cut(number, cause);

@@ -244,19 +244,9 @@ fn last_line_that_is_cut_off_is_not_written() {
 
 #[test]
 fn whole_export_that_ends_near_1970_needs_no_line_break() {
-    for lines in [["m v=1 1", "m v=2 2"], ["m v=1 400000", "n v=2 2"]] {
-        let node = node_with(&lines);
-        let export = shell(&node, &words("-export -database d")).out;
-        check(&import_file(&node, export.trim_end(), "-newdb e"), 0, &["may be cut off"]);
-        assert_points(&node, "e", &lines);
-    }
-}
-
-#[test]
-fn cut_off_timestamp_of_an_export_is_found_at_the_start_of_a_batch() {
-    let node = node_with(&[POINT]);
-    let points = String::from_iter((0..5_001).map(|at| format!("m v=1 144000000000000{at:04}\n")));
-    let export = format!("# INFLUXDB EXPORT: all\n# DML\n{points}");
-    let run = import_file(&node, &export[..export.len() - 2], "-database d");
-    check(&run, 1, &["is cut off", "Processed 5000 inserts", "Failed 1 inserts"]);
+    let lines = ["m v=1 1", "m v=2 2"];
+    let node = node_with(&lines);
+    let export = shell(&node, &words("-export -database d")).out;
+    check(&import_file(&node, export.trim_end(), "-newdb e"), 0, &["may be cut off"]);
+    assert_points(&node, "e", &lines);
 }
