@@ -76,7 +76,8 @@ fn json_response(series: &str) -> &'static [u8] {
 #[test]
 fn overlapping_shard_groups_fail_the_export_only_if_a_value_has_changed() {
     const GROUPS: &str = r#"{"values":[[1,"d","autogen","1970-01-01T00:00:00Z","1970-01-01T01:00:00Z"],
-        [2,"d","autogen","1970-01-01T00:00:00Z","1970-01-02T00:00:00Z"]]}"#;
+        [2,"d","autogen","1970-01-01T00:00:00Z","1970-01-02T00:00:00Z"],
+        [3,"d","autogen","1970-01-12T00:00:00Z","1970-01-19T00:00:00Z"]]}"#;
     let lines = ["m v=2 1", "m v=7i 1000000000000000"];
     let node = node_with_lines("", lines.join("\n").as_bytes());
     // `large` is what InfluxDB returns when it is asked for integers beyond 2^53.
