@@ -13,7 +13,7 @@ use tidemark_influxql::{
 };
 
 use super::heading::{Content, Heading, Section};
-use super::lines::{Lines, physical_lines};
+use super::lines::{Lines, is_point, physical_lines};
 use super::resume::Position;
 use crate::statement;
 
@@ -28,7 +28,7 @@ pub(crate) struct Destination {
     rp: String,
     /// The first database that the file has named.
     named: Option<String>,
-    /// Whether the file's first points have no database heading.
+    /// Whether a valid point precedes the file's first database heading. Never set with `-newdb`.
     has_headless_points: bool,
     /// The databases that the file creates, or creates policies in.
     created: HashSet<String>,
@@ -72,7 +72,8 @@ impl Destination {
     /// Returns whether an interrupted import had this destination.
     pub(crate) fn continues(&self, position: &Position) -> bool {
         let names = [self.name(), position.database.as_str()];
-        position.newdb == self.newdb && (names[0] == names[1] || names.contains(&""))
+        let has_same_flag = position.database_flag.as_ref().is_none_or(|flag| *flag == self.database);
+        position.newdb == self.newdb && (has_same_flag || names[0] == names[1] || names.contains(&""))
     }
 
     /// Checks the lines up to the first that cannot be read, which is left for the import to report.
@@ -80,29 +81,36 @@ impl Destination {
         /// Lines between two calls of `on_progress`.
         const PROGRESS_LINES: u64 = 10_000;
         let (mut section, mut line, mut number) = (Section::default(), Vec::new(), 1_u64);
-        let mut has_heading = false;
+        // A statement can precede the points that show the need for `-database`, so its refusal waits.
+        let (mut is_decided, mut refusal) = (!self.newdb.is_empty(), Ok(()));
         while let Ok(Some(_)) = lines.next(&mut line) {
             let checked = match section.read(&line) {
                 Content::Heading(Heading::Database(name)) => {
-                    has_heading |= !name.is_empty();
+                    is_decided |= !name.is_empty();
                     self.database(&name).map(drop)
                 }
-                Content::Point => {
-                    self.has_headless_points |= !has_heading;
+                Content::Heading(Heading::Policy(name)) => {
+                    self.policy(&name).map(drop).inspect_err(|_| is_decided = true)
+                }
+                Content::Point if !is_decided && is_point(&line) => {
+                    (self.has_headless_points, is_decided, refusal) = (true, true, Ok(()));
                     Ok(())
                 }
-                Content::Heading(Heading::Policy(name)) => self.policy(&name).map(drop),
                 Content::Statements => self.statements(&String::from_utf8_lossy(&line)).map(drop),
                 Content::Unknown => break,
-                Content::Heading(_) | Content::Nothing => Ok(()),
+                Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),
             };
-            checked.map_err(|error| error.reword(|rest| format!("line {number} {rest}")))?;
+            refusal =
+                refusal.and(checked.map_err(|error| error.reword(|rest| format!("line {number} {rest}"))));
+            if is_decided && refusal.is_err() {
+                break;
+            }
             number += physical_lines(&line);
             if number.is_multiple_of(PROGRESS_LINES) {
                 on_progress(lines.source().bytes_read());
             }
         }
-        Ok(())
+        refusal
     }
 
     /// Returns the database to use where the file has `name`.
@@ -114,7 +122,7 @@ impl Destination {
             return Ok(self.name().to_owned());
         }
         match &self.named {
-            _ if self.has_headless_points && self.newdb.is_empty() => return Ok(name.to_owned()),
+            _ if self.has_headless_points => return Ok(name.to_owned()),
             Some(first) if first != name && !self.newdb.is_empty() => {
                 return Err(format!(
                     "names a second database, {name:?} after {first:?}: -newdb needs a file with one \

@@ -85,6 +85,7 @@ fn starting_position(flags: &Flags) -> Result<Position> {
     if position.has_begun() && position.rp != flags.rp {
         return Err(resume::mismatch(path, "another -rp: repeat its flags"));
     }
+    position.database_flag = Some(flags.database.clone());
     position.newdb.clone_from(&flags.newdb);
     position.rp.clone_from(&flags.rp);
     if position.database.is_empty() {

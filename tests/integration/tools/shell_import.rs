@@ -62,6 +62,7 @@ fn file_that_contradicts_the_flags_changes_nothing() {
             "-database scratch",
         ),
         import_file(&node, "DROP DATABASE d\n", "-database scratch"),
+        import_file(&node, "# DML\nno point\n# CONTEXT-DATABASE: d\nm v=2 1\n", "-database scratch"),
         from_pipe("-"),
         from_pipe("/dev/stdin"),
     ] {
@@ -85,10 +86,16 @@ fn database_flag_may_name_the_files_own_database() {
 #[test]
 fn database_flag_may_serve_only_the_points_before_the_first_heading() {
     let node = node_with(&[]);
-    execute(&node, "CREATE DATABASE e");
-    assert_counts(&import_file(&node, "m v=1 1\n# CONTEXT-DATABASE: e\nm v=2 2\n", "-database d"), 2, 0);
+    let text =
+        b"DROP DATABASE e\nCREATE DATABASE e\nm v=1 1\n# CONTEXT-DATABASE: e\nm v=2 2\nm,t=\xff v=3 3\n";
+    let path = node.data_root().join("file");
+    fs::write(&path, text).expect("failed to write the file");
+    let run = |flags: &str| import(&node, &path, &Vec::from_iter(flags.split(' ')));
+    assert!(run("-precision h -database d").err.contains("continue after line 5"));
+    assert!(run("-precision h -database other -resume -raw").err.contains("had another -database"));
+    assert_counts(&run("-precision h -database d -resume -raw"), 3, 0);
     assert_points(&node, "d", &[POINT]);
-    assert_points(&node, "e", &["m v=2 2"]);
+    assert!(node.client().query("e", "SELECT count(v) FROM m").contains("[0,2]"));
 }
 
 #[test]
