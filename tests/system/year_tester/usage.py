@@ -1,4 +1,4 @@
-"""Compares a node's heap with its pools, and the last month with the second."""
+"""Compares a node's heap with its pools, and the end of the year with its beginning."""
 
 from statistics import mean
 from typing import NamedTuple
@@ -62,12 +62,10 @@ class Meter:
 
     def growth(self) -> list[str]:
         """Describes what has grown since month 2, the first with a full retention period."""
-        early, late = self.average(2)._asdict(), self.average(max(self.months))._asdict()
-        # The number of files varies by a tenth with the timing of snapshots, so it needs more samples.
+        # Files and caches vary by a tenth with the timing of snapshots, so one month has too few samples.
         months = sorted(month for month in self.months if month >= 2)
         span = max(1, len(months) // 3)
-        early["files"] = self.average(*months[:span]).files
-        late["files"] = self.average(*months[-span:]).files
+        early, late = self.average(*months[:span])._asdict(), self.average(*months[-span:])._asdict()
         # The whole heap must still stay within the ratio.
         filling_kib = min(FILLING_KIB, (GROWTH_MAX - 1) * self._idle_bytes / 1024)
         return [
