@@ -220,9 +220,9 @@ fn line_protocol_does_not_land_in_1970_unnoticed() {
     );
     check(&import_file(&node, "c v=1 1700000000\nc v= 5\n", "-database d -precision s"), 1, &[summary]);
     check(&import_file(&node, "d v=1 1\n", "-database d -precision sec"), 1, &["unknown precision"]);
-    check(&import_file(&node, "nano v=1\n", "-database d -precision nanoseconds"), 0, &[]);
     assert_points(&node, "d", &[POINT, "a v=1 472222", "b v=1,w=1 472222", "c v=1 472222"]);
     check(&import_file(&node, "e v=1 1700000000\n", "-database d"), 0, &["1970", "-precision s"]);
+    check(&import_file(&node, "nano v=1\n", "-database d -precision nanoseconds"), 0, &[]);
 }
 
 #[test]
@@ -249,4 +249,13 @@ fn whole_export_that_ends_near_1970_needs_no_line_break() {
     let export = shell(&node, &words("-export -database d")).out;
     check(&import_file(&node, export.trim_end(), "-newdb e"), 0, &["may be cut off"]);
     assert_points(&node, "e", &lines);
+}
+
+#[test]
+fn cut_off_timestamp_is_found_at_the_start_of_a_batch() {
+    let node = node_with(&[POINT]);
+    let points = String::from_iter((0..5_001).map(|at| format!("m v=1 144000000000000{at:04}\n")));
+    let export = format!("# INFLUXDB EXPORT: all\n# DML\n{points}");
+    let run = import_file(&node, &export[..export.len() - 2], "-database d");
+    check(&run, 1, &["is cut off", "Processed 5000 inserts", "Failed 1 inserts"]);
 }
