@@ -15,6 +15,7 @@ use tidemark_influxql::{
 use super::heading::{Content, Heading, Section};
 use super::lines::{Lines, is_point, physical_lines};
 use super::resume::Position;
+use crate::error::Error;
 use crate::statement;
 
 /// The error is the rest of a sentence that starts with "line N".
@@ -28,8 +29,8 @@ pub(crate) struct Destination {
     rp: String,
     /// The first database that the file has named.
     named: Option<String>,
-    /// Whether a valid point precedes the file's first database heading. Never set with `-newdb`.
-    has_headless_points: bool,
+    /// Whether a valid point precedes the file's first database heading. `None` until either is read.
+    has_headless_points: Option<bool>,
     /// The databases that the file creates, or creates policies in.
     created: HashSet<String>,
 }
@@ -72,7 +73,7 @@ impl Destination {
     /// Returns whether an interrupted import had this destination.
     pub(crate) fn continues(&self, position: &Position) -> bool {
         let names = [self.name(), position.database.as_str()];
-        let has_same_flag = position.database_flag.as_ref().is_none_or(|flag| *flag == self.database);
+        let has_same_flag = position.database_flag == self.database;
         position.newdb == self.newdb && (has_same_flag || names[0] == names[1] || names.contains(&""))
     }
 
@@ -82,27 +83,20 @@ impl Destination {
         const PROGRESS_LINES: u64 = 10_000;
         let (mut section, mut line, mut number) = (Section::default(), Vec::new(), 1_u64);
         // A statement can precede the points that show the need for `-database`, so its refusal waits.
-        let (mut is_decided, mut refusal) = (!self.newdb.is_empty(), Ok(()));
+        let mut refusal = Ok(());
         while let Ok(Some(_)) = lines.next(&mut line) {
-            let checked = match section.read(&line) {
-                Content::Heading(Heading::Database(name)) => {
-                    is_decided |= !name.is_empty();
-                    self.database(&name).map(drop)
-                }
-                Content::Heading(Heading::Policy(name)) => {
-                    self.policy(&name).map(drop).inspect_err(|_| is_decided = true)
-                }
-                Content::Point if !is_decided && is_point(&line) => {
-                    (self.has_headless_points, is_decided, refusal) = (true, true, Ok(()));
-                    Ok(())
-                }
+            let at_line = |error: Error| error.reword(|rest| format!("line {number} {rest}"));
+            let content = section.read(&line);
+            self.observe(&content, &line);
+            let checked = match content {
+                Content::Heading(Heading::Database(name)) => self.database(&name).map(drop),
+                Content::Heading(Heading::Policy(name)) => Ok(_ = self.policy(&name).map_err(at_line)?),
                 Content::Statements => self.statements(&String::from_utf8_lossy(&line)).map(drop),
                 Content::Unknown => break,
                 Content::Heading(_) | Content::Nothing | Content::Point => Ok(()),
             };
-            refusal =
-                refusal.and(checked.map_err(|error| error.reword(|rest| format!("line {number} {rest}"))));
-            if is_decided && refusal.is_err() {
+            refusal = if self.is_only_a_default() { Ok(()) } else { refusal.and(checked.map_err(at_line)) };
+            if refusal.is_err() && self.has_headless_points.is_some() {
                 break;
             }
             number += physical_lines(&line);
@@ -111,6 +105,20 @@ impl Destination {
             }
         }
         refusal
+    }
+
+    /// Must see each line before it is used, because the check reads only the start of a pipe.
+    pub(crate) fn observe(&mut self, content: &Content, line: &[u8]) {
+        self.has_headless_points = self.has_headless_points.or_else(|| match content {
+            Content::Heading(Heading::Database(name)) if !name.is_empty() => Some(false),
+            Content::Point if is_point(line) => Some(true),
+            _ => None,
+        });
+    }
+
+    /// Returns whether the file needs `-database` for its first points, and may name others for the rest.
+    fn is_only_a_default(&self) -> bool {
+        self.has_headless_points == Some(true) && self.newdb.is_empty()
     }
 
     /// Returns the database to use where the file has `name`.
@@ -122,7 +130,7 @@ impl Destination {
             return Ok(self.name().to_owned());
         }
         match &self.named {
-            _ if self.has_headless_points => return Ok(name.to_owned()),
+            _ if self.is_only_a_default() => return Ok(name.to_owned()),
             Some(first) if first != name && !self.newdb.is_empty() => {
                 return Err(format!(
                     "names a second database, {name:?} after {first:?}: -newdb needs a file with one \

@@ -119,6 +119,7 @@ impl Import<'_> {
             if !matches!(content, Content::Point) {
                 self.note_export(&line, place.first_line);
             }
+            self.destination.observe(&content, &line);
             match content {
                 Content::Heading(heading) => {
                     // Flush first, because the buffered lines belong to the previous heading.

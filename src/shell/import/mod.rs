@@ -72,7 +72,9 @@ fn starting_position(flags: &Flags) -> Result<Position> {
     if flags.path != "-" {
         let identity = resume::identity(path).map_err(|error| format_path_error(path, &error))?;
         if flags.resume {
-            position = resume::load(&resume::path_for(path), &identity)?;
+            // An import that has stored nothing must not impose its flags on the next one.
+            let saved = resume::load(&resume::path_for(path), &identity)?;
+            position = if saved.has_begun() { saved } else { position };
         }
         position.identity = identity;
     } else if flags.resume {
@@ -85,7 +87,9 @@ fn starting_position(flags: &Flags) -> Result<Position> {
     if position.has_begun() && position.rp != flags.rp {
         return Err(resume::mismatch(path, "another -rp: repeat its flags"));
     }
-    position.database_flag = Some(flags.database.clone());
+    if position.database_flag.is_empty() {
+        position.database_flag.clone_from(&flags.database);
+    }
     position.newdb.clone_from(&flags.newdb);
     position.rp.clone_from(&flags.rp);
     if position.database.is_empty() {

@@ -42,9 +42,9 @@ pub(crate) struct Position {
     pub is_export: bool,
     pub database: String,
     pub retention_policy: String,
-    /// The `-database` flag. Releases up to 0.2.0 do not save it.
+    /// The first `-database` flag that was given.
     #[serde(default)]
-    pub database_flag: Option<String>,
+    pub database_flag: String,
     /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.
     #[serde(default)]
     pub newdb: String,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -144,6 +145,23 @@ fn resumed_import_keeps_its_destination_and_repeats_no_line() {
     }
     assert_counts(&import(&node, &path, &["-resume", "-raw", "-newdb", "copy"]), 3, 0);
     assert!(node.client().query("copy", "SELECT count(v) FROM m").contains("[0,3]"));
+    assert_points(&node, "d", &[POINT]);
+}
+
+#[test]
+fn import_that_stored_nothing_resumes_with_its_new_flags() {
+    let node = node_with(&[]);
+    execute(&node, "CREATE DATABASE e");
+    let path = node.data_root().join("file");
+    fs::write(&path, "m v=1 1\n").expect("failed to write the file");
+    let file = fs::metadata(&path).expect("the file is missing");
+    let saved = serde_json::json!({
+        "identity": {"bytes": file.len(), "modified_s": file.mtime(), "modified_ns": file.mtime_nsec()},
+        "offset": 0, "acknowledged_lines": 0, "is_dml": false, "database": "e", "retention_policy": "",
+        "commands": 0, "inserted": 0, "failed": 0,
+    });
+    fs::write(path.with_extension("resume"), saved.to_string()).expect("failed to save the position");
+    assert_counts(&import(&node, &path, &["-resume", "-database", "d", "-precision", "h"]), 1, 0);
     assert_points(&node, "d", &[POINT]);
 }
 
