@@ -164,7 +164,7 @@ fn follow_guide(seed: u64) {
         writer.overwrites.store(false, Ordering::Relaxed);
         *writer.server.lock().expect("poisoned") = new.client();
         writer.wait_for_writes(100);
-        old.process = None;
+        old.stop();
         new.kill();
         new.restart();
         println!("{}", Run::of(&mut finish).succeeds().prints("verified").text);

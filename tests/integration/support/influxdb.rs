@@ -8,7 +8,7 @@ use super::{Client, free_port, wait_until};
 
 /// Dropping it kills the process.
 pub struct InfluxDb {
-    pub process: Option<Process>,
+    process: Option<Process>,
     pub dir: tempfile::TempDir,
     pub client: Client,
     pub backup_address: String,
@@ -29,6 +29,14 @@ impl InfluxDb {
         let mut server = Self { process: None, dir, client: Client { address }, backup_address };
         server.restart();
         server
+    }
+
+    /// Sends SIGTERM and waits for the exit. A kill could leave a shard half created.
+    pub fn stop(&mut self) {
+        let mut process = self.process.take().expect("influxd is not running");
+        // SAFETY: the child has not been reaped, so its PID is still valid.
+        unsafe { libc::kill(process.0.id() as i32, libc::SIGTERM) };
+        process.0.wait().expect("failed to wait for influxd");
     }
 
     /// Kills the server if it is running, and starts it.
