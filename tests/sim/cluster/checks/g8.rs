@@ -36,14 +36,16 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
     let is_explained = |report: &LossReport| match report.cause {
         // A node suspects its clock if the others have rebooted with another one, or so often that it has
         // missed a generation of theirs and cannot tell. One reboot suffices for that if a new node has
-        // started a generation of its own.
+        // started a generation of its own, or if this node has rebooted before a third one saw theirs.
         LossCause::WrongClock => {
-            let others = (0..run.world.shape.nodes).filter(|it| audit.indexes.get(&report.node) != Some(it));
+            let (own, others): (Vec<_>, Vec<_>) =
+                (0..run.world.shape.nodes).partition(|it| audit.indexes.get(&report.node) == Some(it));
             // A node that has left was switched off for good.
             let has_left = |node| !run.nodes_in_service.borrow().contains(&node);
             let reboots = |node| run.world.power_losses(node).saturating_sub(has_left(node).into());
-            let may_differ = has_clock_step || run.world.has_joined_without_clock.get();
-            others.map(reboots).sum::<u64>() > u64::from(!may_differ)
+            let has_ended_unseen = others.len() > 1 && own.into_iter().any(|node| reboots(node) > 0);
+            let may_differ = has_clock_step || run.world.has_joined_without_clock.get() || has_ended_unseen;
+            others.into_iter().map(reboots).sum::<u64>() > u64::from(!may_differ)
         }
         LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
