@@ -73,7 +73,7 @@ impl Destination {
     /// Returns whether an interrupted import had this destination.
     pub(crate) fn continues(&self, position: &Position) -> bool {
         let names = [self.name(), position.database.as_str()];
-        let has_same_flag = position.database_flag == self.database;
+        let has_same_flag = position.database_flag.as_ref().is_none_or(|flag| *flag == self.database);
         position.newdb == self.newdb && (has_same_flag || names[0] == names[1] || names.contains(&""))
     }
 

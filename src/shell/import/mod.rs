@@ -87,8 +87,8 @@ fn starting_position(flags: &Flags) -> Result<Position> {
     if position.has_begun() && position.rp != flags.rp {
         return Err(resume::mismatch(path, "another -rp: repeat its flags"));
     }
-    if position.database_flag.is_empty() {
-        position.database_flag.clone_from(&flags.database);
+    if position.database_flag.as_ref().is_none_or(String::is_empty) {
+        position.database_flag = Some(flags.database.clone());
     }
     position.newdb.clone_from(&flags.newdb);
     position.rp.clone_from(&flags.rp);

@@ -42,9 +42,9 @@ pub(crate) struct Position {
     pub is_export: bool,
     pub database: String,
     pub retention_policy: String,
-    /// The first `-database` flag that was given.
+    /// The first `-database` flag that was given. Releases up to 0.2.0 do not save it.
     #[serde(default)]
-    pub database_flag: String,
+    pub database_flag: Option<String>,
     /// The `-newdb` flag, which must not change, because later headings would lead elsewhere.
     #[serde(default)]
     pub newdb: String,

@@ -148,21 +148,36 @@ fn resumed_import_keeps_its_destination_and_repeats_no_line() {
     assert_points(&node, "d", &[POINT]);
 }
 
-#[test]
-fn import_that_stored_nothing_resumes_with_its_new_flags() {
-    let node = node_with(&[]);
-    execute(&node, "CREATE DATABASE e");
+/// Resumes with `-database d` an import that release 0.2.0 left in the database `e`, after the text `done`.
+fn resume_earlier_release(node: &Node, done: &str, rest: &str) -> ShellOutput {
+    execute(node, "CREATE DATABASE e");
     let path = node.data_root().join("file");
-    fs::write(&path, "m v=1 1\n").expect("failed to write the file");
+    fs::write(&path, [done, rest].concat()).expect("failed to write the file");
     let file = fs::metadata(&path).expect("the file is missing");
     let saved = serde_json::json!({
         "identity": {"bytes": file.len(), "modified_s": file.mtime(), "modified_ns": file.mtime_nsec()},
-        "offset": 0, "acknowledged_lines": 0, "is_dml": false, "database": "e", "retention_policy": "",
-        "commands": 0, "inserted": 0, "failed": 0,
+        "offset": done.len(), "acknowledged_lines": done.lines().count(), "is_dml": !done.is_empty(),
+        "database": "e", "retention_policy": "",
+        "commands": 0, "inserted": done.matches("v=").count(), "failed": 0,
     });
     fs::write(path.with_extension("resume"), saved.to_string()).expect("failed to save the position");
-    assert_counts(&import(&node, &path, &["-resume", "-database", "d", "-precision", "h"]), 1, 0);
+    import(node, &path, &["-resume", "-database", "d", "-precision", "h"])
+}
+
+#[test]
+fn import_that_stored_nothing_resumes_with_its_new_flags() {
+    let node = node_with(&[]);
+    assert_counts(&resume_earlier_release(&node, "", "m v=1 1\n"), 1, 0);
     assert_points(&node, "d", &[POINT]);
+}
+
+#[test]
+fn import_of_an_earlier_release_resumes_in_the_database_that_the_file_names() {
+    let node = node_with(&[]);
+    let done = "# DML\nm v=2 2\n# CONTEXT-DATABASE: e\n";
+    assert_counts(&resume_earlier_release(&node, done, "m v=1 1\n"), 2, 0);
+    assert_points(&node, "d", &[]);
+    assert_points(&node, "e", &[POINT]);
 }
 
 #[test]
