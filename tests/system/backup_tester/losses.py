@@ -28,6 +28,8 @@ class Losses:
         self._tools = tools
         self._random = random
         self._journal = journal
+        # A backup's export can keep these files on disk for minutes after their repair.
+        self._repaired: set[Path] = set()
 
     def steps(self) -> dict[Callable[[], None], float]:
         """Returns the steps with their weights."""
@@ -86,7 +88,7 @@ class Losses:
         self._journal.actions.append(f"stop {node.name}")
         node.stop()
         paths = [path for path in node.root.glob("data/data/*/*/*.tsm") if int(path.parent.name) in shards]
-        paths.sort(key=lambda path: path.stat().st_mtime_ns)
+        paths = sorted(set(paths) - self._repaired, key=lambda path: (path.stat().st_mtime_ns, path))
         for path in paths[::-1] if self._random.random() < 0.5 else self._random.sample(paths, len(paths)):
             group = group_of(groups, int(path.parent.name))
             contents = self._tools.read_file(path, group)
@@ -100,11 +102,18 @@ class Losses:
         # Every read of the shard notices a corrupt footer, so the cluster is certain to repair it.
         flip_bit(path, self._random, in_footer=is_replicated)
         site.has_had_damage = True
+        repairs = count_repairs(node)
         node.start()
         retry(lambda: node.request("/ready"))
         if is_replicated:
             self.backups.back_up(Scope(), at_risk={})
-            wait_for("the repair of a replica", lambda: is_readable(node, group), TIMEOUT, interval=0.2)
+
+            # A query succeeds even before the repair, because it falls back to another replica.
+            def is_repaired() -> bool:
+                return is_readable(node, group) and (count_repairs(node) > repairs or not path.exists())
+
+            wait_for("the repair of a replica", is_repaired, TIMEOUT, interval=0.2)
+            self._repaired.add(path)
             site.cluster.wait_until_replicated()
             site.state.check(observe.read_state(node), node.name)
             self._journal.counts["corrupt server files: another replica has the shard"] += 1
@@ -198,6 +207,10 @@ class Losses:
         if self._random.random() < 0.7:
             self.backups.backup()
             self.backups.keep_last(1)
+
+
+def count_repairs(node: Node) -> int:
+    return node.log_path.read_bytes().count(b"it had a corrupt file")
 
 
 def is_readable(node: Node, group: Group) -> bool:
