@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark::write::Consistency::{One, Quorum};
+use tidemark_engine::disk::Disk;
 use tidemark_query::result::Cell;
 
 use crate::cluster::{NODES, World};
@@ -189,6 +190,50 @@ fn corruption_outlasts_the_acknowledgment_of_its_loss() {
         assert_eq!(show(&world, 0).await, ["corruption n1"], "the loss was reported again");
         first.query(0, "DROP DATABASE db").await.expect("DROP DATABASE failed");
         expect(&world, &[0], &[]).await;
+    });
+}
+
+#[test]
+fn each_corrupt_file_of_a_shard_is_a_new_loss() {
+    simulate_cluster(async |world| {
+        let (path, offset) = find_corruption(&world).await;
+        let (first, runtime) = (node(&world, 0), world.simulation.runtime());
+        first.query(0, "DROP LOSS ALL").await.expect("DROP LOSS failed");
+        let lines = String::from_iter((0..2_000).map(|row| format!("n v={}i {row}\n", row * 7_919 % 10_007)));
+        first.write_with_consistency(One, 0, &lines).await.expect("write failed");
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert_eq!(show(&world, 0).await, ["corruption n1"]);
+
+        let (second, bytes) = data_files(&world.disk(0)).pop().expect("no data file");
+        assert_ne!(second, path);
+        // No process sees the shard intact. The second file breaks, the first heals, and it breaks again.
+        for (path, offset, expected) in [
+            (&second, bytes.len() / 3, &["corruption n1", "data_loss n1"][..]),
+            (&path, offset, &["corruption n1"]),
+            (&path, offset, &["corruption n1", "data_loss n1"]),
+        ] {
+            world.disk(0).flip_bits(path, offset, 0xff);
+            world.kill(0, false);
+            world.start(0, 1).await.expect("failed to start the node");
+            runtime.sleep(Duration::from_secs(10)).await;
+            assert_eq!(show(&world, 0).await, expected, "after a change of {path}");
+            node(&world, 0).query(0, "DROP LOSS ALL").await.expect("DROP LOSS failed");
+        }
+    });
+}
+
+#[test]
+fn marker_of_release_0_2_0_is_removed_with_the_corruption() {
+    simulate_cluster(async |world| {
+        let (path, offset) = find_corruption(&world).await;
+        let (disk, runtime) = (world.disk(0), world.simulation.runtime());
+        let shard = path.split('/').nth(2).expect("no shard directory");
+        disk.create_dir_all(&format!("corrupt-shards/{shard}/reported")).await.expect("failed to create it");
+        disk.flip_bits(&path, offset, 0xff);
+        world.kill(0, false);
+        world.start(0, 1).await.expect("failed to start the node");
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.disk(0).list("corrupt-shards").await.expect("failed to list the markers").len(), 0);
     });
 }
 

@@ -116,17 +116,26 @@ impl<D: Disk> Store<D> {
         bytes.max(CHUNK_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
     }
 
-    /// Verifies all files of a shard at once, because another node has received corrupt data from it.
+    /// Verifies all files of a shard at once. Finds every corrupt file, and returns the error of the first.
     pub async fn verify_shard(&self, shard: ShardRef) -> Result<()> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut result = Ok(());
         for file in file_set.files.iter() {
-            let mut scrub = Scrub::new(file.temporary_reader().await?);
-            while let Some(chunk_result) = scrub.step(&inner.yield_budget).await {
-                chunk_result?;
+            let verified = async {
+                let mut scrub = Scrub::new(file.temporary_reader().await?);
+                while let Some(chunk_result) = scrub.step(&inner.yield_budget).await {
+                    chunk_result?;
+                }
+                Ok(())
+            };
+            match verified.await {
+                Ok(()) => {}
+                Err(error @ Error::Corrupted { .. }) => result = result.and(Err(error)),
+                Err(error) => return result.and(Err(error)),
             }
         }
-        Ok(())
+        result
     }
 
     /// Waits until a reader has found a corrupt file. See [`take_corrupt_shards`](Self::take_corrupt_shards).
@@ -162,6 +171,13 @@ impl<D: Disk> Store<D> {
             shard.loaded_files().is_none_or(|set| set.files.iter().any(|file| paths.contains(file.path())))
         });
         known.keys().copied().collect()
+    }
+
+    /// Returns the names of a shard's files in which corruption was found since it was last intact.
+    pub fn corrupt_file_names(&self, shard: ShardId) -> Vec<String> {
+        let known = self.0.corrupt_files.borrow();
+        let paths = known.get(&shard).into_iter().flatten();
+        paths.filter_map(|path| path.rsplit('/').next()).map(str::to_owned).collect()
     }
 
     /// Removes and returns the oldest unread error found by scrubbing.

@@ -4,8 +4,9 @@
 //! replaced while the server is down, so a marker is no reason to repair. The next process verifies the
 //! shard, and lists it as corrupt until it has the result.
 //!
-//! A node without peers reports the loss, and adds a subdirectory to the marker once the report commits.
-//! No later process repeats that report, which may have been acknowledged.
+//! A node without peers reports a loss once for each corrupt file. When the report commits, it adds a
+//! subdirectory with the file's name to the marker. No later process repeats that report, which may have been
+//! acknowledged.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +25,12 @@ use tidemark_runtime::Priority;
 use crate::cores::{Cores, counters};
 
 const DIR: &str = "corrupt-shards";
-const REPORTED_DIR: &str = "reported";
 
 /// The delay before a verification without a result is repeated. It doubles, since each may read the shard.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 
-/// The progress of a shard's loss report.
+/// The progress of a file's loss report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Report {
     Proposed,
@@ -48,8 +48,8 @@ pub(crate) struct CorruptionWatch<D: Disk> {
     marked: RefCell<BTreeSet<ShardId>>,
     /// The shards that an earlier process has marked, and this one has yet to verify.
     unverified: RefCell<BTreeMap<ShardId, ShardRef>>,
-    /// An entry ends with the shard's marker, so that corruption after a repair is reported again.
-    reports: RefCell<BTreeMap<ShardId, Report>>,
+    /// The reports by shard and file name. An entry ends when its file is known to be intact or gone.
+    reports: RefCell<BTreeMap<ShardId, BTreeMap<String, Report>>>,
     report_committed: Signal,
 }
 
@@ -66,15 +66,14 @@ impl<D: Disk> CorruptionWatch<D> {
             }
         }
         let orphans = others.into_iter().filter(|_| cores.this() == 0);
-        let marked = RefCell::new(unverified.keys().copied().chain(orphans).collect());
+        let marked = BTreeSet::from_iter(unverified.keys().copied().chain(orphans));
         let mut reports = BTreeMap::new();
-        for shard in unverified.keys() {
-            if disk.list(&marker(*shard)).await?.iter().any(|entry| entry.name == REPORTED_DIR) {
-                reports.insert(*shard, Report::Marked);
-            }
+        for shard in &marked {
+            let files = disk.list(&marker(*shard)).await?.into_iter().filter(|entry| entry.is_dir);
+            reports.insert(*shard, files.map(|entry| (entry.name, Report::Marked)).collect());
         }
-        let (unverified, reports) = (RefCell::new(unverified), RefCell::new(reports));
-        let report_committed = Signal::default();
+        let (marked, unverified) = (RefCell::new(marked), RefCell::new(unverified));
+        let (reports, report_committed) = (RefCell::new(reports), Signal::default());
         Ok(Rc::new(Self { store, disk, cores, marked, unverified, reports, report_committed }))
     }
 
@@ -105,53 +104,83 @@ impl<D: Disk> CorruptionWatch<D> {
 
     /// Marks replicas as corrupt, so that they are repaired. Without peers, reports the loss instead.
     fn act_on_findings(self: &Rc<Self>) {
-        let cores = &self.cores;
+        let has_peers = self.cores.view().current().nodes.len() > 1;
         for shard in self.store.mark_corrupt_replicas().into_iter().map(|shard| shard.shard) {
-            counters::add(&cores.counters().shard_corruptions, 1);
-            if cores.view().current().nodes.len() > 1 {
+            counters::add(&self.cores.counters().shard_corruptions, 1);
+            if has_peers {
                 tracing::warn!(shard = shard.0, "shard has a corrupt file; repairing it from other replicas");
-            } else if !self.reports.borrow().contains_key(&shard) {
-                tracing::error!(shard = shard.0, "shard has a corrupt file; restore it from a backup");
-                self.report_loss(shard);
             }
+        }
+        if !has_peers {
+            self.store.corrupt_shards().into_iter().for_each(|shard| self.report_loss(shard));
         }
     }
 
+    /// Does nothing if all corrupt files of the shard have been reported.
     fn report_loss(self: &Rc<Self>, shard: ShardId) {
-        self.reports.borrow_mut().insert(shard, Report::Proposed);
+        let (mut files, known) = (self.store.corrupt_file_names(shard), self.reports_of(shard));
+        files.retain(|file| !known.contains_key(file));
+        if files.is_empty() {
+            return;
+        }
+        tracing::error!(shard = shard.0, "shard has a corrupt file; restore it from a backup");
+        let proposed = files.iter().map(|file| (file.clone(), Report::Proposed));
+        self.reports.borrow_mut().entry(shard).or_default().extend(proposed);
         let (watch, node) = (Rc::clone(self), NodeId(self.cores.node()));
         let has_committed = self.cores.start_loss_report(node, LossCause::CorruptFile, vec![shard]);
         self.cores.runtime().spawn(Priority::Control, async move {
             if has_committed.await {
-                watch.reports.borrow_mut().entry(shard).and_modify(|report| *report = Report::Committed);
+                files.iter().for_each(|file| watch.advance_report(shard, file, Report::Committed));
                 watch.report_committed.raise();
             }
         });
     }
 
+    fn reports_of(&self, shard: ShardId) -> BTreeMap<String, Report> {
+        self.reports.borrow().get(&shard).cloned().unwrap_or_default()
+    }
+
+    /// Does nothing if the report has ended.
+    fn advance_report(&self, shard: ShardId, file: &str, progress: Report) {
+        if let Some(report) = self.reports.borrow_mut().get_mut(&shard).and_then(|it| it.get_mut(file)) {
+            *report = progress;
+        }
+    }
+
     /// Creates and removes markers. The next call repeats what fails, as on a full disk.
     async fn update_markers(&self) {
         let (corrupt, marked) = (self.shards(), self.marked.borrow().clone());
-        let reported = |shard: ShardId| format!("{}/{REPORTED_DIR}", marker(shard));
         for shard in corrupt.difference(&marked) {
             if self.disk.create_dir_all(&marker(*shard)).await.is_ok() {
                 self.marked.borrow_mut().insert(*shard);
             }
         }
-        for shard in corrupt.intersection(&marked) {
-            let has_committed = self.reports.borrow().get(shard) == Some(&Report::Committed);
-            if has_committed && self.disk.create_dir_all(&reported(*shard)).await.is_ok() {
-                self.reports.borrow_mut().insert(*shard, Report::Marked);
-            }
-        }
-        for shard in marked.difference(&corrupt) {
-            self.reports.borrow_mut().remove(shard);
-            if self.disk.remove_dir(&reported(*shard)).await.is_ok()
-                && self.disk.remove_dir(&marker(*shard)).await.is_ok()
+        for shard in marked {
+            if self.update_reported_files(shard).await.is_ok()
+                && !corrupt.contains(&shard)
+                && self.disk.remove_dir(&marker(shard)).await.is_ok()
             {
-                self.marked.borrow_mut().remove(shard);
+                self.marked.borrow_mut().remove(&shard);
             }
         }
+    }
+
+    /// Makes a shard's marker list the files that are corrupt and reported, and no others.
+    async fn update_reported_files(&self, shard: ShardId) -> Result<()> {
+        for (file, report) in self.reports_of(shard) {
+            let path = format!("{}/{file}", marker(shard));
+            let is_verified = !self.unverified.borrow().contains_key(&shard);
+            if is_verified && !self.store.corrupt_file_names(shard).contains(&file) {
+                self.disk.remove_dir(&path).await?;
+                let mut reports = self.reports.borrow_mut();
+                reports.entry(shard).or_default().remove(&file);
+                reports.retain(|_, files| !files.is_empty());
+            } else if report == Report::Committed {
+                self.disk.create_dir_all(&path).await?;
+                self.advance_report(shard, &file, Report::Marked);
+            }
+        }
+        Ok(())
     }
 
     async fn verify_marked_shards(self: Rc<Self>) {
