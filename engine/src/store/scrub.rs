@@ -116,7 +116,7 @@ impl<D: Disk> Store<D> {
         bytes.max(CHUNK_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
     }
 
-    /// Verifies all files of a shard at once. Finds every corrupt file, and returns the error of the first.
+    /// Verifies all files of a shard at once. Continues after a file that fails, and returns the first error.
     pub async fn verify_shard(&self, shard: ShardRef) -> Result<()> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -129,11 +129,7 @@ impl<D: Disk> Store<D> {
                 }
                 Ok(())
             };
-            match verified.await {
-                Ok(()) => {}
-                Err(error @ Error::Corrupted { .. }) => result = result.and(Err(error)),
-                Err(error) => return result.and(Err(error)),
-            }
+            result = result.and(verified.await);
         }
         result
     }
