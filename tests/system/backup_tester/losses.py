@@ -29,7 +29,7 @@ class Losses:
         self._random = random
         self._journal = journal
         # A backup's export can keep these files on disk for minutes after their repair.
-        self._repaired: set[Path] = set()
+        self._corrupted: set[Path] = set()
 
     def steps(self) -> dict[Callable[[], None], float]:
         """Returns the steps with their weights."""
@@ -88,7 +88,7 @@ class Losses:
         self._journal.actions.append(f"stop {node.name}")
         node.stop()
         paths = [path for path in node.root.glob("data/data/*/*/*.tsm") if int(path.parent.name) in shards]
-        paths = sorted(set(paths) - self._repaired, key=lambda path: (path.stat().st_mtime_ns, path))
+        paths = sorted(set(paths) - self._corrupted, key=lambda path: (path.stat().st_mtime_ns, path))
         for path in paths[::-1] if self._random.random() < 0.5 else self._random.sample(paths, len(paths)):
             group = group_of(groups, int(path.parent.name))
             contents = self._tools.read_file(path, group)
@@ -101,6 +101,7 @@ class Losses:
         self._journal.actions.append(f"flip a bit of {path.relative_to(node.root)}, and start {node.name}")
         # Every read of the shard notices a corrupt footer, so the cluster is certain to repair it.
         flip_bit(path, self._random, in_footer=is_replicated)
+        self._corrupted.add(path)
         site.has_had_damage = True
         repairs = count_repairs(node)
         node.start()
@@ -113,7 +114,6 @@ class Losses:
                 return is_readable(node, group) and (count_repairs(node) > repairs or not path.exists())
 
             wait_for("the repair of a replica", is_repaired, TIMEOUT, interval=0.2)
-            self._repaired.add(path)
             site.cluster.wait_until_replicated()
             site.state.check(observe.read_state(node), node.name)
             self._journal.counts["corrupt server files: another replica has the shard"] += 1
