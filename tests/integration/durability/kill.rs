@@ -75,9 +75,10 @@ fn compressed_batches_in_recycled_wal_segments_survive_sigkill() {
     for _ in 0..env_number("TIDEMARK_KILL_CYCLES", 20).div_ceil(10).min(8) {
         let client = node.client();
         let send = || client.try_request("POST", "/write?db=db", &[], scrape(time.load(Relaxed)).as_bytes());
-        let has_spare = || {
+        let count_spares = || {
             let metrics = client.request("GET", "/metrics", &[], b"").body;
-            metrics.lines().any(|line| line.starts_with("tidemark_wal_spares") && !line.ends_with(" 0"))
+            let line = metrics.lines().find(|line| line.starts_with("tidemark_wal_spares"));
+            line.and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).expect("no count of spares")
         };
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -86,8 +87,11 @@ fn compressed_batches_in_recycled_wal_segments_survive_sigkill() {
                 }
             });
             let killed = KillOnDrop(&mut node);
-            wait_until("a segment is recycled", has_spare);
-            wait_until("that segment is written", || !has_spare());
+            let mut previous = 0;
+            wait_until("a spare segment is reused", || {
+                let spares = count_spares();
+                spares < std::mem::replace(&mut previous, spares)
+            });
             std::thread::sleep(Duration::from_millis(random.below(100)));
             drop(killed);
         });
