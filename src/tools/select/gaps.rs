@@ -71,10 +71,7 @@ impl Selected {
                     continue;
                 }
                 if id == shard.shard {
-                    // The older snapshot has their common first files in their order among the lost ones. A
-                    // later one must stay on top, even if a restore has added the same bytes again.
-                    let mut older_files = stored.files.iter();
-                    top.retain_files(|_, file| !older_files.any(|it| it == file));
+                    remove_common_start(&mut top, stored);
                     read.is_whole = true;
                 }
                 read.files
@@ -138,6 +135,13 @@ impl Selected {
             None => "no older snapshot has all of the shard".to_owned(),
         }
     }
+}
+
+/// Removes the first files of `top` that `older` has too, because it has them in their order among the lost
+/// ones. Equal bytes do not identify a file: a restore can add them again, under a new number.
+fn remove_common_start(top: &mut StoredShard, older: &StoredShard) {
+    let mut older_files = older.manifest.files.iter().map(|it| it.id).zip(&older.files);
+    top.retain_files(|entry, file| !older_files.any(|it| it == (entry.id, file)));
 }
 
 /// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `top`. File

@@ -1,10 +1,11 @@
 //! Tests restores and exports of a shard that lacks one of its files.
 
+use std::fs;
 use std::path::PathBuf;
 
 use crate::support::Node;
 use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::repository::{Fault, Repository, Run, path_str};
+use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
 
 /// Writes the lines and takes a snapshot. Returns the repository's new file.
 fn add_file(node: &Node, repository: &Repository, lines: &[&str]) -> PathBuf {
@@ -68,4 +69,39 @@ fn fill_gaps_keeps_a_restored_file_over_the_values_that_it_replaced() {
 
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
     assert_points(&node, "e", &["m v=1 1"]);
+}
+
+#[test]
+fn fill_gaps_keeps_a_restored_file_on_top_when_the_files_before_it_are_lost() {
+    let (mut node, original, repository) = (node_with(&[]), Repository::new(), Repository::new());
+    add_file(&node, &original, &["m v=1 1"]);
+    write(&node, "d", &["m v=2 1"]);
+    repository.snapshot(&node, "");
+    // Replacing all points in one file stands for a compaction.
+    execute(&node, "DELETE FROM m");
+    node.stop();
+    node.restart();
+    let lost = add_file(&node, &repository, &["m v=2 1", "m v=3 3"]);
+    original.restore(&node, "-replace").succeeds();
+    repository.snapshot(&node, "");
+    Fault::Remove.apply(&lost);
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=1 1"]);
+}
+
+#[test]
+fn fill_gaps_brings_back_an_overwrite_that_the_server_has_lost() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    add_file(&node, &repository, &["m v=1 1", "m v=1 2"]);
+    let copy = add_file(&node, &repository, &["m v=2 1"]);
+    // Without the copy, a backup cannot replace the server's file.
+    let aside = repository.sibling("aside");
+    fs::rename(&copy, &aside).expect("failed to move the file");
+    Fault::Remove.apply(&find_files(node.data_root(), "tsm")[1]);
+    repository.backup(&node, "").fails_with("is incomplete");
+    fs::rename(&aside, &copy).expect("failed to move the file");
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=2 1", "m v=1 2"]);
 }
