@@ -14,6 +14,7 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 use futures_lite::future::block_on;
 
 use super::Selected;
+use super::common_past::common_past;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::format_time;
 use crate::repository::checkout::{Checkout, Verification};
@@ -71,7 +72,9 @@ impl Selected {
                     continue;
                 }
                 if id == shard.shard {
-                    remove_common_start(&mut top, stored);
+                    // The older snapshot has these files in their order among the lost ones.
+                    let common = common_past(&top, stored).to_vec();
+                    top.retain_files(|entry, _| !common.contains(entry));
                     read.is_whole = true;
                 }
                 read.files
@@ -135,13 +138,6 @@ impl Selected {
             None => "no older snapshot has all of the shard".to_owned(),
         }
     }
-}
-
-/// Removes the first files of `top` that `older` has too, because it has them in their order among the lost
-/// ones. Equal bytes do not identify a file: a restore can add them again, under a new number.
-fn remove_common_start(top: &mut StoredShard, older: &StoredShard) {
-    let mut older_files = older.manifest.files.iter().map(|it| it.id).zip(&older.files);
-    top.retain_files(|entry, file| !older_files.any(|it| it == (entry.id, file)));
 }
 
 /// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `top`. File

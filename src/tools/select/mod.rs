@@ -1,17 +1,19 @@
 //! Chooses what `restore`, `export-influxdb` and `inspect` read from a repository.
 //!
 //! ```text
-//! clusters.rs   chooses the cluster
-//! snapshots.rs  chooses its snapshots
-//! identity.rs   tells apart the objects that have had one name
-//! renames.rs    gives the objects of older snapshots their newer names
-//! combine.rs    merges the metadata of the snapshots
-//! leftovers.rs  points out requested data that only other snapshots have
-//! gaps.rs       reads a shard, and fills what it lacks from an older snapshot
+//! clusters.rs     chooses the cluster
+//! snapshots.rs    chooses its snapshots
+//! identity.rs     tells apart the objects that have had one name
+//! renames.rs      gives the objects of older snapshots their newer names
+//! combine.rs      merges the metadata of the snapshots
+//! leftovers.rs    points out requested data that only other snapshots have
+//! gaps.rs         reads a shard, and fills what it lacks from an older snapshot
+//! common_past.rs  finds the files of a shard that an older snapshot may overwrite
 //! ```
 
 mod clusters;
 pub(crate) mod combine;
+mod common_past;
 mod gaps;
 mod identity;
 mod leftovers;
