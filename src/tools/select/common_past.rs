@@ -12,8 +12,8 @@ use crate::repository::snapshot::StoredShard;
 /// Returns the first files of `intact` that can be read from `older` instead.
 pub(super) fn common_past<'a>(intact: &'a StoredShard, older: &StoredShard) -> &'a [FileEntry] {
     let entries = &intact.manifest.files;
-    // A restore or a repeated write can add the same bytes again, but under a number that `older` had not yet
-    // used. The numbers need not be equal, because a copy of a shard counts its files from 1.
+    // A restore or a repeated write can add the same bytes again, which shows in a number that `older` had
+    // not yet used. A replica that was copied or emptied since counts from 1 again, so its bytes decide.
     let mut older_files = older.files.iter();
     let shared = (entries.iter().zip(&intact.files))
         .take_while(|(entry, file)| entry.id < older.manifest.next_file && older_files.any(|it| it == *file))

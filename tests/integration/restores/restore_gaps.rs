@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::Node;
 use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
+use crate::support::{Node, wait_until};
 
 /// Writes the lines and takes a snapshot. Returns the repository's new file.
 fn add_file(node: &Node, repository: &Repository, lines: &[&str]) -> PathBuf {
@@ -77,13 +77,19 @@ fn fill_gaps_keeps_a_restored_file_on_top_when_the_files_before_it_are_lost() {
     add_file(&node, &original, &["m v=1 1"]);
     write(&node, "d", &["m v=2 1"]);
     repository.snapshot(&node, "");
-    // Replacing all points in one file stands for a compaction.
-    execute(&node, "DELETE FROM m");
+    // Eight files are enough for a compaction.
+    for time in 2..8 {
+        write(&node, "d", &[&format!("m v=3 {time}")]);
+        Repository::new().snapshot(&node, "");
+    }
+    // The server keeps the files of a recent backup until it restarts.
     node.stop();
     node.restart();
-    let lost = add_file(&node, &repository, &["m v=2 1", "m v=3 3"]);
+    wait_until("the files are merged", || find_files(node.data_root(), "tsm").len() == 1);
     original.restore(&node, "-replace").succeeds();
+    let before = repository.files("tsm");
     repository.snapshot(&node, "");
+    let lost = repository.files("tsm").into_iter().find(|path| !before.contains(path)).expect("no new file");
     Fault::Remove.apply(&lost);
 
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
