@@ -4,7 +4,7 @@ import re
 from dataclasses import replace
 
 from .aggregates import conjunction, selected
-from .data import COLUMNS, TAGS
+from .data import COLUMNS, MISSING_TAGS, TAGS
 from .expressions import group_tag
 from .inheritance import over_range
 from .model import Expr, Query
@@ -20,13 +20,22 @@ def latest(value: str, series: str) -> str:
     return f"last_value({value} IGNORE NULLS) OVER (PARTITION BY {series} {EARLIER_ROWS})"
 
 
+def with_unknown_names(query: Query, sql: str) -> str:
+    """Makes a tag null in a joined measurement that never had it, unless a cast or `*` shows it as a tag."""
+    for measurement in query.measurements if query.join and not query.groups_by_wildcard else []:
+        for name in set(MISSING_TAGS.get(measurement, [])) - {"state_tag"}:
+            sql = re.sub(rf"\b{name}\b", f"(CASE WHEN m != '{measurement}' THEN {name} END)", sql)
+    return sql
+
+
 def step_choice(query: Query, condition: Expr, series: str) -> str:
     """Returns whether a step is selected. If not, it is null in a series that lacks a field or tag."""
     in_range = "true" if query.subquery else f"t < {query.read_range[1]}"
     present = [f"count({n}) FILTER ({in_range}) OVER (PARTITION BY {series}) > 0" for n in condition.fields]
     tags = query.subquery.tags if query.subquery else [*TAGS, "rack", "state_tag"]
     present += [f"{name} != ''" for name in tags if re.search(rf"\b{name}\b", condition.sql)]
-    return f"CASE WHEN {condition.sql} THEN true WHEN {' AND '.join(present) or 'true'} THEN false END"
+    chosen = with_unknown_names(query, condition.sql)
+    return f"CASE WHEN {chosen} THEN true WHEN {' AND '.join(present) or 'true'} THEN false END"
 
 
 def with_chosen_steps(query: Query, rows: str, series: str) -> tuple[str, list[str]]:
