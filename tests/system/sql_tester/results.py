@@ -93,7 +93,7 @@ class Results:
 
     def joined(self, query: Query, expressions: list[Expr]) -> str:
         calls = references(query, expressions, "a")
-        # An integral is not filled, so its rows are joined to those of the other calls.
+        # An integral has no rows for empty windows. It is filled only where another call has a row.
         integrals = [n for n in calls if query.calls[n].function == "integral"]
         others = [n for n in calls if n not in integrals]
         derived = {n: query.derived[n] for n in references(query, expressions, "d")}
@@ -102,7 +102,7 @@ class Results:
         parts += [self.aggregation(query, integrals).groups()] if integrals else []
         parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
         sql = parts[0]
-        if len(parts) > 1 or (joined and query.window):
+        if len(parts) > 1 or len(integrals) > 1 or (joined and query.window):
             columns = [*(f"a{n}" for n in calls), *(f"d{n}" for n in joined)]
             values = [f"{filled(query, column)} {column}" for column in columns]
             sql = merged(query, parts, values)
