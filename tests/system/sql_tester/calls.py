@@ -128,8 +128,9 @@ def add_call(random: Random, query: Query, function: str, argument: Expr, steps:
         suffix += f", {tolerance}" if suffix or function == "increase" else f", 1s, {tolerance}"
     if steps:
         suffix += f", {steps.influxql}"
-    if function == "time_weighted_sum" and argument.influxql.count("CASE") > argument.influxql.count("ELSE"):
-        # A point that matches no WHEN ends the held value.
+    lacks_else = argument.influxql.count("CASE") > argument.influxql.count("ELSE")
+    if function == "time_weighted_sum" and (lacks_else or re.search("(THEN|ELSE) NULL", argument.influxql)):
+        # A point for which a CASE has no value ends the held value.
         argument = as_argument(query, replace(argument, sql=f"coalesce({argument.sql}, 0)"))
     call = Call(function, argument, parameter, age, tolerance, steps)
     if call not in query.calls:
