@@ -229,7 +229,8 @@ class Aggregation:
 
     def time_weighted(self, number: int, call: Call, points: str) -> str:
         query = self.query
-        end = min(level.read_range[1] for level in query.levels)
+        # A subquery's transformation may read further, but its results end with its own range.
+        end = min([query.read_range[1], *(level.result_range[1] for level in query.levels[1:])])
         if end >= ALL_TIME[1] and self.start < self.now:
             end = self.now
         # Without an end or a maximum age, the last value of a forecast has no weight.
