@@ -59,10 +59,13 @@ def selected(query: Query) -> str:
 
 
 class Aggregation:
-    def __init__(self, oracle: Oracle, query: Query, calls: dict[int, Call], source: str, now: int) -> None:
+    def __init__(
+        self, oracle: Oracle, query: Query, calls: dict[int, Call], sources: tuple[str, str], now: int
+    ) -> None:
+        """`sources` has the input of most calls, and that of the calls that follow stored series."""
         self.calls = calls
         self.query = query
-        self.source = source
+        self.source, self.counter_source = sources
         self.now = now
         self.keys = query.keys
         self.direction = "DESC" if query.descending else "ASC"
@@ -163,7 +166,7 @@ class Aggregation:
         stored = f"{self.keys}, stored_tags"
         chosen = f"chosen{number}" if call.condition else "true"
         points = f"""
-            (SELECT {stored}, t, {call.argument.sql} AS v, {chosen} AS chosen FROM ({self.source}))
+            (SELECT {stored}, t, {call.argument.sql} AS v, {chosen} AS chosen FROM ({self.counter_source}))
             WHERE v IS NOT NULL WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
         if call.function == "integral":
             is_scheduled = any(map(has_period, self.query.schedule))

@@ -43,6 +43,14 @@ def over_range(
     return levels[0]
 
 
+def by_stored_series(query: Query) -> Query:
+    """Returns a query as its counter functions run it. Subqueries without calls inherit their grouping."""
+    inner = query.subquery
+    if not inner or inner.calls or not any(level.lags for level in inner.levels):
+        return query
+    return replace(query, subquery=replace(by_stored_series(inner), is_by_stored_series=True))
+
+
 def widened(oracle: Oracle, query: Query, start: int, end: int) -> Range:
     """Extends a time range by the window that a transformation needs for its first result."""
     if not query.window or query.transformation in ("", "cumulative_sum"):

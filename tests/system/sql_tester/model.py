@@ -124,6 +124,8 @@ class Query:
     derived: list[Derived] = field(default_factory=list)
     # The arguments of `lag`. In SQL, the results are the columns `lN`.
     lags: list[Expr] = field(default_factory=list)
+    # Whether a counter function reads this level, which groups it by stored series.
+    is_by_stored_series: bool = False
     # Applies to the only call.
     transformation: str = ""
     columns: dict[str, Expr] = field(default_factory=dict)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from .aggregates import Aggregation
 from .clock import counterpart, shifted_bound
-from .inheritance import over_range, widened
+from .inheritance import by_stored_series, over_range, widened
 from .joins import is_total, lacking_tags
 from .model import ALL_TIME, DAY, NUMBERS, Derived, Expr, Query, Range, Window
 from .oracle import Oracle
@@ -66,7 +66,9 @@ class Results:
 
     def aggregation(self, query: Query, numbers: list[int]) -> Aggregation:
         calls = {number: query.calls[number] for number in numbers}
-        return Aggregation(self.oracle, query, calls, self.source(query), self.now)
+        source, for_counters = self.source(query), by_stored_series(query)
+        counter_source = source if for_counters is query else self.source(for_counters)
+        return Aggregation(self.oracle, query, calls, (source, counter_source), self.now)
 
     def sql(self, query: Query, expressions: list[Expr]) -> str:
         """Copies the repeated results to each group that another result has."""
@@ -125,7 +127,7 @@ class Results:
         outer.read_range = widened(self.oracle, outer, *query.read_range)
         inner = over_range(self.oracle, query, outer.read_range)
         rows = self.values(inner, value, "a0")
-        sql = Aggregation(self.oracle, outer, {}, "", self.now).transformed(rows, reads_results=True)
+        sql = Aggregation(self.oracle, outer, {}, ("", ""), self.now).transformed(rows, reads_results=True)
         return f"SELECT *, a0 v FROM ({sql})"
 
     def shifted(self, query: Query, value: Expr, length: Window) -> str:

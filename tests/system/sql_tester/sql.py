@@ -89,8 +89,9 @@ def with_rank(oracle: Oracle, query: Query, ranking: Query, number: int, rows: s
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
     sql = filled_rows(oracle, query, now)
+    series = f"{query.keys}, stored_tags" if query.is_by_stored_series else query.keys
     for number, value in enumerate(query.lags):
-        sql = f"SELECT *, {latest(value.sql, query.keys)} l{number} FROM ({sql})"
+        sql = f"SELECT *, {latest(value.sql, series)} l{number} FROM ({sql})"
     return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
 
 
