@@ -7,7 +7,7 @@ from .aggregates import conjunction, selected
 from .data import COLUMNS, MISSING_TAGS, TAGS
 from .expressions import group_tag
 from .inheritance import over_range
-from .model import Expr, Query
+from .model import ALL_TIME, Expr, Query
 from .oracle import Oracle
 from .results import Results
 from .scalars import cast
@@ -22,7 +22,8 @@ def latest(value: str, series: str) -> str:
 
 def with_unknown_names(query: Query, sql: str) -> str:
     """Makes a tag null in a joined measurement that never had it, unless a cast or `*` shows it as a tag."""
-    for measurement in query.measurements if query.join and not query.groups_by_wildcard else []:
+    shows_tags = query.groups_by_wildcard and query.read_range[0] == ALL_TIME[0]
+    for measurement in query.measurements if query.join and not shows_tags else []:
         for name in set(MISSING_TAGS.get(measurement, [])) - {"state_tag"}:
             sql = re.sub(rf"\b{name}\b", f"(CASE WHEN m != '{measurement}' THEN {name} END)", sql)
     return sql
