@@ -157,6 +157,7 @@ fn bind_level<'a>(
             dialect: scope.dialect,
             is_written: outer.is_none() && statement.target.is_some(),
             aligns_integrals: select.aligns_integrals,
+            limits_each_call: select.limits_each_call,
             date_parts: select.date_parts.clone(),
             windows: select.windows(),
             fill: select.fill,

@@ -42,6 +42,8 @@ pub(crate) struct BoundSelect {
     pub is_written: bool,
     /// Whether an integral without windows has the time of other aggregates. InfluxDB gives floats time 0.
     pub aligns_integrals: bool,
+    /// Whether OFFSET and LIMIT count the results of each call, because the query alone has no extension.
+    pub limits_each_call: bool,
     pub date_parts: Vec<DatePart>,
     pub windows: Windows,
     pub fill: Fill,

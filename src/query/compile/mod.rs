@@ -69,6 +69,8 @@ pub struct CompiledSelect {
     pub schedules_integrals: bool,
     /// Whether there is an `integral`, in a query that has an extension even without the outer ones.
     pub aligns_integrals: bool,
+    /// Whether OFFSET and LIMIT count the results of each call, because the query alone has no extension.
+    pub limits_each_call: bool,
     /// Whether a `shift` or a period reads an earlier time range.
     pub has_period: bool,
     /// Whether INTO has computed tags or `AS *`, at any depth. It must then fail rather than lose any value.
@@ -328,6 +330,7 @@ impl Compiler {
             schedules_integrals: false,
             aligns_integrals: statement.values().any(|it| calls_any(it, |it| it == Function::Integral))
                 && Dialect::of(statement) == Dialect::Extended,
+            limits_each_call: Dialect::of(statement) == Dialect::InfluxQl,
             has_period: statement.values().any(|it| contains(it, &has_period)),
             is_copy: self.has_target && chooses_names(statement),
             keeps_names: fields.iter().any(Field::keeps_names),

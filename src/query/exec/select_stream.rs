@@ -125,6 +125,20 @@ impl SeriesState<'_> {
         Ok(())
     }
 
+    /// Applies `fill(previous)` to the nulls of rows.
+    async fn carry_forward(
+        &mut self,
+        columns: &mut [Column],
+        splits: &[usize],
+        context: &QueryContext,
+    ) -> Result<()> {
+        let mut copies = StringCopies::default();
+        for (column, previous) in columns.iter_mut().zip(&mut self.previous_values) {
+            carry_forward(column, splits, previous, &mut copies, context).await?;
+        }
+        Ok(())
+    }
+
     /// Frees the state in steps, after an error.
     async fn discard(&mut self, context: &QueryContext) {
         if let Some(buffered) = self.buffered.take() {
@@ -339,8 +353,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         calls.clear();
         self.spare_calls = calls;
         state.memory.shrink(state.memory.bytes());
-        // As in InfluxDB, OFFSET and LIMIT count the results of each call separately.
-        if call_results.len() > 1 {
+        let has_several_calls = call_results.len() > 1;
+        if has_several_calls && self.plan.limits_each_call {
             for results in &mut call_results {
                 results.retain_in_each(self.plan.offset..rows_needed, &self.context).await?;
             }
@@ -361,6 +375,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let (times, mut columns, splits) = join(&mut call_results, self.plan, &self.context).await?;
         self.spare_results = call_results;
         columns.extend(aux);
+        if has_several_calls && state.offset_left > 0 {
+            // The skipped rows supply previous values to the calls that lack a row.
+            state.carry_forward(&mut columns, &splits, &self.context).await?;
+            state.previous_values.fill(None);
+        }
         self.emit(times, columns, splits).await?;
         self.current_series = None;
         Ok(())
@@ -388,12 +407,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         if times.is_empty() {
             return Ok(());
         }
-        // As in InfluxDB, the rows that OFFSET skips supply no previous values.
+        // As in InfluxDB, the points that OFFSET skips in a raw query supply no previous values.
         fill_absent(&mut columns, self.plan.fill, &self.plan.is_point_time, &self.context).await?;
-        let mut copies = StringCopies::default();
-        for (column, previous) in columns.iter_mut().zip(&mut state.previous_values) {
-            carry_forward(column, &splits, previous, &mut copies, &self.context).await?;
-        }
+        state.carry_forward(&mut columns, &splits, &self.context).await?;
         let mut batch = RowBatch::new(state.series.clone(), times, columns);
         if let Some(run) = state.run.take() {
             batch.set_run(run, &splits);

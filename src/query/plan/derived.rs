@@ -36,6 +36,7 @@ impl BoundSelect {
             ranks_rows: false,
             is_written: false,
             aligns_integrals: true,
+            limits_each_call: false,
             outer_ascending: None,
             fields,
             names: Vec::new(),

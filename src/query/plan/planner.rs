@@ -235,6 +235,7 @@ impl Planner<'_> {
             ascending: select.ascending,
             limit,
             offset,
+            limits_each_call: select.limits_each_call,
             slimit,
             soffset,
             read_range: (select.windows.start, select.windows.end),

@@ -60,6 +60,8 @@ pub(crate) struct Plan {
     pub ascending: bool,
     pub limit: u64,
     pub offset: u64,
+    /// Whether OFFSET and LIMIT count the results of each call separately, as in InfluxDB, instead of rows.
+    pub limits_each_call: bool,
     pub slimit: u64,
     pub soffset: u64,
     /// The inclusive time range to read. It can exceed the query's range, because calls such as `derivative`

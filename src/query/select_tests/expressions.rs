@@ -72,6 +72,23 @@ fn numeric_fill_gives_an_empty_window_no_point_time() {
 }
 
 #[test]
+fn limit_and_offset_count_whole_rows_in_a_query_with_an_extension() {
+    let source = source("m a=1 10\nm b=2 70\nm a=3,b=4 130\nm a=5 190", "");
+    for (columns, rest, expected) in [
+        ("count(a), time_of(last(b)) / 1s", "LIMIT 1", "[[0,1,null"),
+        ("count(a), time_of(last(b)) / 1s", "LIMIT 1 OFFSET 2", "[[120,1,130"),
+        ("max(a), time_of(last(b)) / 1s", "fill(previous) OFFSET 3", "[[180,5,130"),
+        ("max(a), time_of(last(b)) / 1s", "ORDER BY time DESC LIMIT 1", "[[180,5,null"),
+        ("coalesce(max(b), max(a))", "fill(none) LIMIT 2 OFFSET 1", "[[60,2],[120,4"),
+        // Without one, they count the results of each call, as in InfluxDB.
+        ("max(a), max(b)", "fill(none) LIMIT 1", "[[0,1,null],[60,null,2"),
+    ] {
+        let query = format!("SELECT {columns} FROM m WHERE time >= 0 AND time < 4m GROUP BY time(1m) {rest}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+}
+
+#[test]
 fn shifts_follow_the_local_calendar() {
     // Noon in Berlin on February 29 and March 30, 2024. The clock changed on March 31.
     let source = source("m v=1 1709204400\nm v=2 1711796400", "");

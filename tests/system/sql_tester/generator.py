@@ -507,10 +507,10 @@ class Generator:
     def choose_limits(self, query: Query) -> None:
         if query.reads_ties and not query.aggregated:
             return
-        # As in InfluxDB, a plain LIMIT counts the rows of each call separately.
+        # As in InfluxDB, LIMIT counts the rows of each call separately unless there is an extension.
         filled = query.fill != "none" and not (query.into or query.subquery)
         aligned = len(query.calls) < 2 or filled or query.order or query.having or query.parts
-        if aligned and self.chance(0.5 if query.order else 0.15):
+        if (aligned or query.derived) and self.chance(0.5 if query.order else 0.15):
             offsets = [0] if query.aggregated and not (query.window or query.parts) else [0, 0, 1, 3]
             query.row_limit = (self.random.randint(1, 8), self.random.choice(offsets))
             query.needs_extension |= query.outer is not None and len(query.calls) > 1
