@@ -9,12 +9,13 @@ use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::data::{ShardId, ShardRef, Version};
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::tsm::{BlockCache, TsmReader};
+use tidemark_engine::tsm::{BlockCache, FileMeta, TsmReader};
 
 use futures_lite::future::block_on;
 
 use super::Selected;
-use super::common_past::common_past;
+use super::new_values::write_new_values;
+use super::shared_files::shared_files;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::format_time;
 use crate::repository::checkout::{Checkout, Verification};
@@ -72,9 +73,7 @@ impl Selected {
                     continue;
                 }
                 if id == shard.shard {
-                    // The older snapshot has these files in their order among the lost ones.
-                    let common = common_past(&top, stored).to_vec();
-                    top.retain_files(|entry, _| !common.contains(entry));
+                    top.manifest = block_on(newer_than(checkout, &top, stored, shard))?;
                     read.is_whole = true;
                 }
                 read.files
@@ -140,13 +139,32 @@ impl Selected {
     }
 }
 
+/// Returns the part of the `intact` files in `checkout` that goes over an `older` copy of the shard.
+async fn newer_than(
+    checkout: &Checkout,
+    intact: &StoredShard,
+    older: &StoredShard,
+    shard: ShardRef,
+) -> Result<Manifest> {
+    let (shared, mut new) = (shared_files(intact, older), intact.clone());
+    new.retain_files(|entry, _| !shared.contains(&entry.id));
+    if shared.is_empty() || new.files.is_empty() {
+        return Ok(new.manifest);
+    }
+    let id = unused_file(&intact.manifest);
+    let path = checkout.path().join(shard_dir(shard)).join(file_name(id));
+    let meta =
+        write_new_values((checkout, shard), &intact.manifest, &new.manifest, &path.to_string_lossy()).await?;
+    let files = Vec::from_iter(meta.map(|meta| file_entry(id, &meta)));
+    Ok(Manifest { next_file: id + 1, files, ..Manifest::default() })
+}
+
 /// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `top`. File
 /// numbers and versions cannot be compared between snapshots, which may be from different replicas.
 async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: ShardRef) -> Result<Manifest> {
     let (dir, disk) = (shard_dir(shard), BlockingDisk::new("/"));
     checkout.write_manifest(shard, top)?;
-    let next_file = top.files.iter().map(|file| file.id + 1).fold(top.next_file.max(1), u64::max);
-    let mut manifest = Manifest { next_file, ..Manifest::default() };
+    let mut manifest = Manifest { next_file: unused_file(top), ..Manifest::default() };
     for layer in [below, checkout] {
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
@@ -155,18 +173,18 @@ async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: Sha
         // A shard's only file is not copied. Moving a link leaves the repository as it is.
         fs::rename(&merged, &path).map_err(failed_to("rename", &path))?;
         let reader = TsmReader::open(&disk, &output, BlockCache::new(0)).await.map_err(engine_error)?;
-        let meta = reader.meta();
-        manifest.files.push(FileEntry {
-            id: manifest.next_file,
-            level: 1,
-            bytes: meta.bytes,
-            rows: meta.rows,
-            time_min: meta.min_time,
-            time_max: meta.max_time,
-            versions: None,
-            floor: Version::default(),
-        });
+        manifest.files.push(file_entry(manifest.next_file, reader.meta()));
         manifest.next_file += 1;
     }
     checkout.write_manifest(shard, &manifest).map(|()| manifest)
+}
+
+fn unused_file(manifest: &Manifest) -> u64 {
+    manifest.files.iter().map(|file| file.id + 1).fold(manifest.next_file.max(1), u64::max)
+}
+
+/// Describes a file without versions.
+pub(super) fn file_entry(id: u64, meta: &FileMeta) -> FileEntry {
+    let FileMeta { bytes, rows, min_time: time_min, max_time: time_max, .. } = *meta;
+    FileEntry { id, level: 1, bytes, rows, time_min, time_max, versions: None, floor: Version::default() }
 }

@@ -8,16 +8,18 @@
 //! combine.rs      merges the metadata of the snapshots
 //! leftovers.rs    points out requested data that only other snapshots have
 //! gaps.rs         reads a shard, and fills what it lacks from an older snapshot
-//! common_past.rs  finds the files of a shard that an older snapshot may overwrite
+//! shared_files.rs finds the files that the older snapshot has too
+//! new_values.rs   finds the values that go over the older snapshot
 //! ```
 
 mod clusters;
 pub(crate) mod combine;
-mod common_past;
 mod gaps;
 mod identity;
 mod leftovers;
+mod new_values;
 mod renames;
+mod shared_files;
 mod snapshots;
 
 use std::path::Path;

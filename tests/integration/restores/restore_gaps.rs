@@ -111,3 +111,21 @@ fn fill_gaps_brings_back_an_overwrite_that_the_server_has_lost() {
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
     assert_points(&node, "e", &["m v=2 1", "m v=1 2"]);
 }
+
+#[test]
+fn fill_gaps_brings_back_a_lost_overwrite_after_a_restore_added_other_points() {
+    let (node, repository, other) = (node_with(&[]), Repository::new(), Repository::new());
+    add_file(&node_with(&[]), &other, &["m v=9 9"]);
+    add_file(&node, &repository, &["m v=1 1", "m v=1 2"]);
+    let copy = add_file(&node, &repository, &["m v=2 1", "m v=2 2"]);
+    other.restore(&node, "").succeeds();
+    write(&node, "d", &["m v=3 2"]);
+    let aside = repository.sibling("aside");
+    fs::rename(&copy, &aside).expect("failed to move the file");
+    Fault::Remove.apply(&find_files(node.data_root(), "tsm")[1]);
+    repository.backup(&node, "").fails_with("is incomplete");
+    fs::rename(&aside, &copy).expect("failed to move the file");
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=2 1", "m v=3 2", "m v=9 9"]);
+}
