@@ -23,6 +23,8 @@ from .cases import CASES, START, Refused, load, write
 from .servers import InfluxDB, Machine, Tidemark, peak_mebibytes, ping, running
 
 SMALL_WRITE_INTERVAL = 0.1
+# In 256 MiB, influxd sometimes runs out of memory before the first case.
+FAILED_LOADS_MAX = 10
 # The last is the smallest machine on which Tidemark uses 16 cores.
 MEBIBYTES = [256, 512, 1024, 2048]
 
@@ -40,11 +42,18 @@ def parse_arguments() -> argparse.Namespace:
 
 def influxd_results(binary: Path, machine: Machine, names: list[str]) -> dict[str, str]:
     """Returns the results of the cases that influxd serves. It starts afresh after each other case."""
-    results, remaining = {}, list(names)
+    results, remaining, failed_loads = {}, list(names), 0
     while remaining:
         with running(InfluxDB, binary, machine) as server:
             client = Client(server.address)
-            load(client)
+            try:
+                load(client)
+            except (Refused, NoResponse) as error:
+                print(f"  influxd failed to load the data: {error}", flush=True)
+                failed_loads += 1
+                if failed_loads > FAILED_LOADS_MAX:
+                    raise
+                continue
             try:
                 while remaining:
                     name = remaining.pop(0)
