@@ -430,7 +430,7 @@ test(
     const row = page.getByRole('row').filter({ hasText: 'uplink' })
     await row.getByText('0 points').waitFor()
     await server.write('tiers', 'm v=1 1\nm v=2 2', '&rp=old')
-    await row.filter({ hasText: '2 points' }).getByText('401').waitFor({ timeout: 15_000 })
+    await row.filter({ hasText: '2 points' }).getByText('401 Unauthorized').waitFor({ timeout: 15_000 })
     assert.doesNotMatch(await row.textContent(), /wrong-token/)
     await row.getByRole('button', { name: 'Drop subscription uplink' }).click()
     await dialog().getByText('This discards its backlog of 2 points.').waitFor()
