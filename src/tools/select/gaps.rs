@@ -2,7 +2,10 @@
 //! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files, and
 //! so does a lost shard that this one has replaced.
 
+use std::collections::BTreeSet;
 use std::fs;
+
+use futures_lite::future::block_on;
 use tidemark_engine::codec::Format;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
@@ -10,8 +13,6 @@ use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::data::{ShardId, ShardRef, Version};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::tsm::{BlockCache, FileMeta, TsmReader};
-
-use futures_lite::future::block_on;
 
 use super::Selected;
 use super::new_values::write_new_values;
@@ -73,7 +74,9 @@ impl Selected {
                     continue;
                 }
                 if id == shard.shard {
-                    top.manifest = block_on(newer_than(checkout, &top, stored, shard))?;
+                    let complete = snapshot.shard(id).ok().filter(|_| snapshot.shortfall(id).is_none());
+                    let shared = shared_files(&top, complete.map(|it| &it.manifest), stored);
+                    top.manifest = block_on(newer_than(checkout, &top, &shared, shard))?;
                     read.is_whole = true;
                 }
                 read.files
@@ -139,14 +142,14 @@ impl Selected {
     }
 }
 
-/// Returns the part of the `intact` files in `checkout` that goes over an `older` copy of the shard.
+/// Returns the part of the `intact` files in `checkout` that goes over a copy with the `shared` files.
 async fn newer_than(
     checkout: &Checkout,
     intact: &StoredShard,
-    older: &StoredShard,
+    shared: &BTreeSet<u64>,
     shard: ShardRef,
 ) -> Result<Manifest> {
-    let (shared, mut new) = (shared_files(intact, older), intact.clone());
+    let mut new = intact.clone();
     new.retain_files(|entry, _| !shared.contains(&entry.id));
     if shared.is_empty() || new.files.is_empty() {
         return Ok(new.manifest);

@@ -1,26 +1,42 @@
-//! Finds the intact files of a damaged shard that an older snapshot has too.
+//! Finds the files of a damaged shard that an older snapshot has too.
 
 use std::collections::BTreeSet;
 
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+
 use crate::repository::snapshot::StoredShard;
 
-/// Returns the numbers of the files of `intact` that the shard already had at the time of `older`. Equal
-/// bytes do not show that, because a restore or a repeated write can add the same bytes again.
-pub(super) fn shared_files(intact: &StoredShard, older: &StoredShard) -> BTreeSet<u64> {
+/// Returns the numbers of the files of `intact` that `older` has too, and that a lost file may have
+/// overwritten. `complete` lists the lost files as well, if they are known.
+pub(super) fn shared_files(
+    intact: &StoredShard,
+    complete: Option<&Manifest>,
+    older: &StoredShard,
+) -> BTreeSet<u64> {
     let files = intact.manifest.files.iter().zip(&intact.files);
     let unchanged = files.clone().filter(|(entry, file)| {
         older.manifest.files.iter().zip(&older.files).any(|it| it.0.id == entry.id && it.1 == *file)
     });
-    // A replica that was copied since has the same files first, and counts them from 1 again.
+    // Another replica has the same files first, under any numbers.
     let mut older_files = older.files.iter();
-    let copied = files
-        .take_while(|(entry, file)| entry.id < older.manifest.next_file && older_files.any(|it| it == *file));
+    let copied = files.take_while(|(_, file)| older_files.any(|it| it == *file));
+    // A restore or a repeated write can add the same bytes again, over values that `older` still has.
+    let winners = complete.map(|it| over_lost_files(&intact.manifest, it)).unwrap_or_default();
+    let copied = copied.filter(|(entry, _)| !winners.contains(&entry.id));
     unchanged.chain(copied).map(|(entry, _)| entry.id).collect()
+}
+
+/// Returns the numbers of the files of `intact` whose values are certain to win over all lost ones.
+fn over_lost_files(intact: &Manifest, complete: &Manifest) -> BTreeSet<u64> {
+    let is_intact = |file: &&FileEntry| intact.files.contains(file);
+    let lost = complete.files.iter().filter(|file| !is_intact(file));
+    let newest_lost = lost.filter_map(|file| Some(file.versions?.1)).max().unwrap_or_default();
+    let last = complete.files.iter().rev().take_while(is_intact);
+    last.filter(|file| file.versions.is_none() && file.floor >= newest_lost).map(|file| file.id).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::compact::manifest::FileEntry;
     use tidemark_engine::data::Version;
 
     use super::*;
@@ -34,14 +50,20 @@ mod tests {
             let entry =
                 FileEntry { id, level: 1, bytes: 1, rows: 1, time_min: 0, time_max: 0, versions, floor };
             shard.manifest.files.push(entry);
-            shard.manifest.next_file = shard.manifest.next_file.max(id + 1);
             shard.files.push(StoredFile { key: key.to_owned(), bytes: 1, checksum: None });
         }
         shard
     }
 
-    fn shared(intact: &[(u64, &str)], older: &[(u64, &str)]) -> Vec<u64> {
-        Vec::from_iter(shared_files(&shard(intact), &shard(older)))
+    /// Returns the shared files of a shard that has lost the files with the contents "lost".
+    fn shared_in(complete: &StoredShard, older: &[(u64, &str)]) -> Vec<u64> {
+        let mut intact = complete.clone();
+        intact.retain_files(|_, file| file.key != "lost");
+        Vec::from_iter(shared_files(&intact, Some(&complete.manifest), &shard(older)))
+    }
+
+    fn shared(complete: &[(u64, &str)], older: &[(u64, &str)]) -> Vec<u64> {
+        shared_in(&shard(complete), older)
     }
 
     #[test]
@@ -52,13 +74,34 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_were_added_again_are_not_shared() {
-        assert_eq!(shared(&[(4, "a")], &[(1, "a"), (2, "b")]), [0; 0]);
-        assert_eq!(shared(&[(3, "merged"), (4, "a")], &[(25, "a"), (26, "b")]), [0; 0]);
+    fn bytes_that_were_added_again_after_all_lost_files_are_not_shared() {
+        let older = [(1, "a"), (2, "b")];
+        assert_eq!(shared(&[(1, "a"), (2, "b"), (3, "lost"), (4, "a")], &older), [1, 2]);
+        assert_eq!(shared(&[(3, "lost"), (4, "a")], &older), [0; 0]);
     }
 
     #[test]
-    fn files_of_a_moved_shard_are_shared_despite_their_new_numbers() {
-        assert_eq!(shared(&[(1, "a")], &[(25, "a"), (26, "b")]), [1]);
+    fn equal_bytes_before_a_lost_file_are_shared_under_any_number() {
+        assert_eq!(shared(&[(1, "a"), (2, "lost")], &[(25, "a"), (26, "b")]), [1]);
+        assert_eq!(shared(&[(25, "a"), (26, "lost")], &[(1, "a"), (2, "b")]), [25]);
+        assert_eq!(shared(&[(5, "lost"), (4, "a"), (3, "lost")], &[(1, "a"), (2, "b")]), [4]);
+    }
+
+    #[test]
+    fn equal_bytes_are_shared_if_the_place_of_the_lost_file_is_unknown() {
+        let shared = shared_files(&shard(&[(4, "a")]), None, &shard(&[(1, "a"), (2, "b")]));
+        assert_eq!(Vec::from_iter(shared), [4]);
+    }
+
+    #[test]
+    fn equal_bytes_after_a_lost_file_are_shared_if_its_versions_may_be_later() {
+        let (mut complete, older) = (shard(&[(3, "lost"), (4, "a")]), [(1, "b"), (2, "a")]);
+        let [early, late] = [5, 7].map(|time| Version::new(time, 0));
+        complete.manifest.files[0].versions = Some((early, late));
+        assert_eq!(shared_in(&complete, &older), [4]);
+        complete.manifest.files[1].floor = late;
+        assert_eq!(shared_in(&complete, &older), [0; 0]);
+        complete.manifest.files[1].versions = Some((early, early));
+        assert_eq!(shared_in(&complete, &older), [4]);
     }
 }

@@ -1,11 +1,12 @@
 //! Tests restores and exports of a shard that lacks one of its files.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::support::points::{assert_points, execute, node_with, write};
+use crate::clustering::cluster_commands::wait_for_answer;
+use crate::support::points::{QUIET, assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
-use crate::support::{Node, wait_until};
+use crate::support::{Node, free_port, wait_until};
 
 /// Writes the lines and takes a snapshot. Returns the repository's new file.
 fn add_file(node: &Node, repository: &Repository, lines: &[&str]) -> PathBuf {
@@ -13,6 +14,41 @@ fn add_file(node: &Node, repository: &Repository, lines: &[&str]) -> PathBuf {
     write(node, "d", lines);
     repository.snapshot(node, "");
     repository.files("tsm").into_iter().find(|path| !before.contains(path)).expect("no new file")
+}
+
+/// Flushes the point `m v=3 2` until a shard with `files` files has enough for a compaction, and awaits it.
+fn compact_with_more_files(node: &mut Node, files: usize) {
+    for _ in files..8 {
+        add_file(node, &Repository::new(), &["m v=3 2"]);
+    }
+    // The server keeps the files of a recent backup until it restarts.
+    node.stop();
+    node.restart();
+    wait_until("the files are merged", || find_files(node.data_root(), "tsm").len() == 1);
+}
+
+fn back_up_and_lose_new_files(node: &Node, repository: &Repository) {
+    let before = repository.files("tsm");
+    repository.snapshot(node, "");
+    for path in repository.files("tsm").iter().filter(|path| !before.contains(path)) {
+        Fault::Remove.apply(path);
+    }
+}
+
+fn file_with(directory: &Path, bytes: &[u8]) -> PathBuf {
+    let mut files = find_files(directory, "tsm").into_iter();
+    files.find(|path| fs::read(path).is_ok_and(|it| it == bytes)).expect("no such file")
+}
+
+/// Removes the server's file that `copy` was made from, and takes an incomplete snapshot.
+fn back_up_without_file(node: &Node, repository: &Repository, copy: &Path) {
+    let original = file_with(node.data_root(), &fs::read(copy).expect("failed to read the file"));
+    // Without the copy, a backup cannot replace the server's file.
+    let aside = repository.sibling("aside");
+    fs::rename(copy, &aside).expect("failed to move the file");
+    Fault::Remove.apply(&original);
+    repository.backup(node, "").fails_with("is incomplete");
+    fs::rename(&aside, copy).expect("failed to move the file");
 }
 
 #[test]
@@ -77,20 +113,9 @@ fn fill_gaps_keeps_a_restored_file_on_top_when_the_files_before_it_are_lost() {
     add_file(&node, &original, &["m v=1 1"]);
     write(&node, "d", &["m v=2 1"]);
     repository.snapshot(&node, "");
-    // Eight files are enough for a compaction.
-    for time in 2..8 {
-        write(&node, "d", &[&format!("m v=3 {time}")]);
-        Repository::new().snapshot(&node, "");
-    }
-    // The server keeps the files of a recent backup until it restarts.
-    node.stop();
-    node.restart();
-    wait_until("the files are merged", || find_files(node.data_root(), "tsm").len() == 1);
+    compact_with_more_files(&mut node, 2);
     original.restore(&node, "-replace").succeeds();
-    let before = repository.files("tsm");
-    repository.snapshot(&node, "");
-    let lost = repository.files("tsm").into_iter().find(|path| !before.contains(path)).expect("no new file");
-    Fault::Remove.apply(&lost);
+    back_up_and_lose_new_files(&node, &repository);
 
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
     assert_points(&node, "e", &["m v=1 1"]);
@@ -101,15 +126,49 @@ fn fill_gaps_brings_back_an_overwrite_that_the_server_has_lost() {
     let (node, repository) = (node_with(&[]), Repository::new());
     add_file(&node, &repository, &["m v=1 1", "m v=1 2"]);
     let copy = add_file(&node, &repository, &["m v=2 1"]);
-    // Without the copy, a backup cannot replace the server's file.
-    let aside = repository.sibling("aside");
-    fs::rename(&copy, &aside).expect("failed to move the file");
-    Fault::Remove.apply(&find_files(node.data_root(), "tsm")[1]);
-    repository.backup(&node, "").fails_with("is incomplete");
-    fs::rename(&aside, &copy).expect("failed to move the file");
+    back_up_without_file(&node, &repository, &copy);
 
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
     assert_points(&node, "e", &["m v=2 1", "m v=1 2"]);
+}
+
+#[test]
+fn fill_gaps_brings_back_a_lost_overwrite_from_a_replica_with_lower_file_numbers() {
+    let start = |join_address| Node::start_member_at("127.0.0.1", free_port(), join_address, QUIET, |_| {});
+    let (mut original, repository) = (start(""), Repository::new());
+    execute(&original, "CREATE DATABASE d WITH REPLICATION 2");
+    add_file(&original, &Repository::new(), &["m v=1 1"]);
+    compact_with_more_files(&mut original, 1);
+    add_file(&original, &Repository::new(), &["m v=2 1"]);
+    let mut copy = start(&original.bind_address);
+    let overwrite = fs::read(&find_files(original.data_root(), "tsm")[1]).expect("failed to read the file");
+    wait_for_answer(&copy, "status", 0, "healthy: 2 nodes");
+    original.stop();
+    repository.snapshot(&copy, "");
+    original.restart();
+    Repository::new().snapshot(&original, "");
+    copy.stop();
+    back_up_without_file(&original, &repository, &file_with(&repository.path, &overwrite));
+
+    let target = node_with(&[]);
+    repository.restore(&target, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&target, "e", &["m v=2 1", "m v=3 2"]);
+}
+
+#[test]
+fn fill_gaps_brings_back_a_lost_overwrite_of_a_file_that_was_restored_under_it() {
+    let (mut node, repository) = (node_with(&[]), Repository::new());
+    let (original, other) = (Repository::new(), Repository::new());
+    add_file(&node_with(&[]), &other, &["m v=9 9"]);
+    add_file(&node, &original, &["m v=1 1"]);
+    add_file(&node, &repository, &["m v=2 1"]);
+    compact_with_more_files(&mut node, 2);
+    original.restore(&node, "").succeeds();
+    other.restore(&node, "").succeeds();
+    back_up_and_lose_new_files(&node, &repository);
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=2 1"]);
 }
 
 #[test]
@@ -120,11 +179,7 @@ fn fill_gaps_brings_back_a_lost_overwrite_after_a_restore_added_other_points() {
     let copy = add_file(&node, &repository, &["m v=2 1", "m v=2 2"]);
     other.restore(&node, "").succeeds();
     write(&node, "d", &["m v=3 2"]);
-    let aside = repository.sibling("aside");
-    fs::rename(&copy, &aside).expect("failed to move the file");
-    Fault::Remove.apply(&find_files(node.data_root(), "tsm")[1]);
-    repository.backup(&node, "").fails_with("is incomplete");
-    fs::rename(&aside, &copy).expect("failed to move the file");
+    back_up_without_file(&node, &repository, &copy);
 
     repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
     assert_points(&node, "e", &["m v=2 1", "m v=3 2", "m v=9 9"]);
