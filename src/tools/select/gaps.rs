@@ -75,7 +75,8 @@ impl Selected {
                 }
                 if id == shard.shard {
                     let complete = snapshot.shard(id).ok().filter(|_| snapshot.shortfall(id).is_none());
-                    let shared = shared_files(&top, complete.map(|it| &it.manifest), stored);
+                    let [then, now] = [older, snapshot].map(|it| it.meta.live_group(shard.group)?.shard(id));
+                    let shared = shared_files(&top, complete.map(|it| &it.manifest), stored, then == now);
                     top.manifest = block_on(newer_than(checkout, &top, &shared, shard))?;
                     read.is_whole = true;
                 }

@@ -12,18 +12,19 @@ pub(super) fn shared_files(
     intact: &StoredShard,
     complete: Option<&Manifest>,
     older: &StoredShard,
+    has_same_owners: bool,
 ) -> BTreeSet<u64> {
     let files = intact.manifest.files.iter().zip(&intact.files);
-    let unchanged = files.clone().filter(|(entry, file)| {
-        older.manifest.files.iter().zip(&older.files).any(|it| it.0.id == entry.id && it.1 == *file)
+    // A new owner numbers its files from 1 again.
+    let unchanged = files.clone().filter(|file| {
+        has_same_owners && older.manifest.files.iter().zip(&older.files).any(|it| it == *file)
     });
     // Another replica has the same files first, under any numbers.
     let mut older_files = older.files.iter();
     let copied = files.take_while(|(_, file)| older_files.any(|it| it == *file));
-    // A restore or a repeated write can add the same bytes again, over values that `older` still has.
+    // A restore with `-replace` can add the same bytes again, over values that `older` still has.
     let winners = complete.map(|it| over_lost_files(&intact.manifest, it)).unwrap_or_default();
-    let copied = copied.filter(|(entry, _)| !winners.contains(&entry.id));
-    unchanged.chain(copied).map(|(entry, _)| entry.id).collect()
+    unchanged.chain(copied).map(|(entry, _)| entry.id).filter(|id| !winners.contains(id)).collect()
 }
 
 /// Returns the numbers of the files of `intact` whose values are certain to win over all lost ones.
@@ -59,7 +60,7 @@ mod tests {
     fn shared_in(complete: &StoredShard, older: &[(u64, &str)]) -> Vec<u64> {
         let mut intact = complete.clone();
         intact.retain_files(|_, file| file.key != "lost");
-        Vec::from_iter(shared_files(&intact, Some(&complete.manifest), &shard(older)))
+        Vec::from_iter(shared_files(&intact, Some(&complete.manifest), &shard(older), true))
     }
 
     fn shared(complete: &[(u64, &str)], older: &[(u64, &str)]) -> Vec<u64> {
@@ -69,8 +70,15 @@ mod tests {
     #[test]
     fn file_with_the_same_number_and_bytes_is_shared_in_any_position() {
         let older = [(1, "a"), (2, "b"), (3, "c"), (4, "d")];
-        assert_eq!(shared(&[(1, "a"), (3, "c"), (5, "e")], &older), [1, 3]);
-        assert_eq!(shared(&[(6, "restored"), (1, "a"), (5, "merged"), (4, "d")], &older), [1, 4]);
+        assert_eq!(shared(&[(1, "a"), (3, "c"), (5, "lost")], &older), [1, 3]);
+        let newer = [(6, "restored"), (1, "a"), (5, "merged"), (4, "d"), (7, "lost")];
+        assert_eq!(shared(&newer, &older), [1, 4]);
+    }
+
+    #[test]
+    fn equal_number_does_not_identify_a_file_after_the_owners_have_changed() {
+        let (intact, older) = (shard(&[(1, "a"), (2, "b"), (5, "a")]), shard(&[(5, "a"), (6, "b")]));
+        assert_eq!(Vec::from_iter(shared_files(&intact, None, &older, false)), [1, 2]);
     }
 
     #[test]
@@ -89,7 +97,7 @@ mod tests {
 
     #[test]
     fn equal_bytes_are_shared_if_the_place_of_the_lost_file_is_unknown() {
-        let shared = shared_files(&shard(&[(4, "a")]), None, &shard(&[(1, "a"), (2, "b")]));
+        let shared = shared_files(&shard(&[(4, "a")]), None, &shard(&[(1, "a"), (2, "b")]), true);
         assert_eq!(Vec::from_iter(shared), [4]);
     }
 
