@@ -73,17 +73,19 @@ impl Selected {
                     is_planned = false;
                     continue;
                 }
+                let mut bottom = Manifest::default();
                 if id == shard.shard {
                     let complete = snapshot.shard(id).ok().filter(|_| snapshot.shortfall(id).is_none());
                     let [then, now] = [older, snapshot].map(|it| it.meta.live_group(shard.group)?.shard(id));
                     let shared = shared_files(&top, complete.map(|it| &it.manifest), stored, then == now);
-                    top.manifest = block_on(newer_than(checkout, &top, &shared, shard))?;
+                    (bottom, top.manifest) = block_on(split(checkout, &top, &shared, shard))?;
                     read.is_whole = true;
                 }
                 read.files
                     .get_or_insert_default()
                     .extend(stored.manifest.files.iter().filter(|_| id == shard.shard));
-                top.manifest = block_on(stack(checkout, &top.manifest, &below, shard))?;
+                let layers = [(checkout, &bottom), (&below, &stored.manifest), (checkout, &top.manifest)];
+                top.manifest = block_on(stack(checkout, &layers, shard))?;
                 source = Some((older, stored));
                 break;
             }
@@ -143,33 +145,36 @@ impl Selected {
     }
 }
 
-/// Returns the part of the `intact` files in `checkout` that goes over a copy with the `shared` files.
-async fn newer_than(
+/// Returns the parts of the `intact` files in `checkout` that go under and over an older copy of the shard.
+/// That copy has the `shared` files too, but may lack those of their points that a restore has undeleted.
+async fn split(
     checkout: &Checkout,
     intact: &StoredShard,
     shared: &BTreeSet<u64>,
     shard: ShardRef,
-) -> Result<Manifest> {
-    let mut new = intact.clone();
+) -> Result<(Manifest, Manifest)> {
+    let (mut old, mut new) = (intact.clone(), intact.clone());
+    old.retain_files(|entry, _| shared.contains(&entry.id));
     new.retain_files(|entry, _| !shared.contains(&entry.id));
-    if shared.is_empty() || new.files.is_empty() {
-        return Ok(new.manifest);
+    if old.files.is_empty() || new.files.is_empty() {
+        return Ok((old.manifest, new.manifest));
     }
     let id = unused_file(&intact.manifest);
     let path = checkout.path().join(shard_dir(shard)).join(file_name(id));
     let meta =
         write_new_values((checkout, shard), &intact.manifest, &new.manifest, &path.to_string_lossy()).await?;
     let files = Vec::from_iter(meta.map(|meta| file_entry(id, &meta)));
-    Ok(Manifest { next_file: id + 1, files, ..Manifest::default() })
+    Ok((old.manifest, Manifest { next_file: id + 1, files, ..Manifest::default() }))
 }
 
-/// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `top`. File
-/// numbers and versions cannot be compared between snapshots, which may be from different replicas.
-async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: ShardRef) -> Result<Manifest> {
+/// Rewrites the shard in `checkout` as one file for each layer, so that later layers win. File numbers and
+/// versions cannot be compared between snapshots, which may be from different replicas.
+async fn stack(checkout: &Checkout, layers: &[(&Checkout, &Manifest)], shard: ShardRef) -> Result<Manifest> {
     let (dir, disk) = (shard_dir(shard), BlockingDisk::new("/"));
-    checkout.write_manifest(shard, top)?;
-    let mut manifest = Manifest { next_file: unused_file(top), ..Manifest::default() };
-    for layer in [below, checkout] {
+    let next_file = layers.iter().map(|(_, files)| unused_file(files)).fold(1, u64::max);
+    let mut manifest = Manifest { next_file, ..Manifest::default() };
+    for (layer, files) in layers {
+        layer.write_manifest(shard, files)?;
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
         let merged = compact_to_single_file(&disk, &input.to_string_lossy(), &output, Format::Extended).await;

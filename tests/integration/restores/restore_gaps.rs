@@ -92,6 +92,20 @@ fn fill_gaps_puts_an_older_snapshot_under_the_intact_files() {
 }
 
 #[test]
+fn fill_gaps_keeps_a_point_that_was_deleted_in_the_older_snapshot_and_then_restored() {
+    let (node, original, repository) = (node_with(&[]), Repository::new(), Repository::new());
+    add_file(&node, &original, &["m v=1 1", "m v=1 2"]);
+    execute(&node, "DELETE FROM m WHERE time = 1h");
+    repository.snapshot(&node, "");
+    original.restore(&node, "").succeeds();
+    write(&node, "d", &["m v=9 9"]);
+    back_up_and_lose_new_files(&node, &repository);
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=1 1", "m v=1 2"]);
+}
+
+#[test]
 fn fill_gaps_keeps_a_restored_file_over_the_values_that_it_replaced() {
     let (node, repository, other) = (node_with(&[]), Repository::new(), Repository::new());
     add_file(&node, &repository, &["m v=1 1"]);
