@@ -1,6 +1,7 @@
 //! Reads a shard of a snapshot. The unit is the file: one that is lost or corrupt costs only its own points.
-//! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files, and
-//! so does a lost shard that this one has replaced.
+//! With `-fill-gaps`, the newest older snapshot that has all of the shard fills the gap. It wins over the
+//! intact files that it shares, and loses to those that were added since. A lost shard that this one has
+//! replaced goes under all of them.
 
 use std::collections::BTreeSet;
 use std::fs;
