@@ -111,6 +111,7 @@ impl Feature {
             | Self::Rewinds
             | Self::SnapshotPieces
             | Self::WrongClockReports => 5,
+            // Release 0.3.0.
             Self::CompressedBatches
             | Self::ListingPages
             | Self::LongRegexLists
