@@ -159,8 +159,9 @@ pub struct RestoreArgs {
     /// Print the plan, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Directory for temporary files. It needs space for about twice the largest shard group. Default:
-    /// `TMPDIR` or `/var/tmp` with `-host`, and otherwise the data directory.
+    /// Directory for temporary files. It needs space for about twice the largest shard group. With
+    /// `-fill-gaps`, allow three times, or four from S3. Default: `TMPDIR` or `/var/tmp` with `-host`, and
+    /// otherwise the data directory.
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
     /// As in InfluxDB: without `-config` or `-host`, restore into the server at `127.0.0.1:8086`. The format

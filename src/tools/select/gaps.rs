@@ -85,8 +85,8 @@ impl Selected {
                 read.files
                     .get_or_insert_default()
                     .extend(stored.manifest.files.iter().filter(|_| id == shard.shard));
-                let layers = [(checkout, &bottom), (&below, &stored.manifest), (checkout, &top.manifest)];
-                top.manifest = block_on(stack(checkout, &layers, shard))?;
+                let layers = [(&below, &stored.manifest), (checkout, &top.manifest)];
+                top.manifest = block_on(stack(checkout, bottom, &layers, shard))?;
                 source = Some((older, stored));
                 break;
             }
@@ -168,12 +168,20 @@ async fn split(
     Ok((old.manifest, Manifest { next_file: id + 1, files, ..Manifest::default() }))
 }
 
-/// Rewrites the shard in `checkout` as one file for each layer, so that later layers win. File numbers and
-/// versions cannot be compared between snapshots, which may be from different replicas.
-async fn stack(checkout: &Checkout, layers: &[(&Checkout, &Manifest)], shard: ShardRef) -> Result<Manifest> {
+/// Puts one file for each layer over the `bottom` files in `checkout`, so that later layers win. File numbers
+/// and versions cannot be compared between snapshots, which may be from different replicas. The bottom is not
+/// rewritten, because that would take the space of another copy of the shard.
+async fn stack(
+    checkout: &Checkout,
+    bottom: Manifest,
+    layers: &[(&Checkout, &Manifest)],
+    shard: ShardRef,
+) -> Result<Manifest> {
     let (dir, disk) = (shard_dir(shard), BlockingDisk::new("/"));
-    let next_file = layers.iter().map(|(_, files)| unused_file(files)).fold(1, u64::max);
-    let mut manifest = Manifest { next_file, ..Manifest::default() };
+    let next_file = layers.iter().map(|(_, files)| unused_file(files)).fold(unused_file(&bottom), u64::max);
+    let newest = |file: &FileEntry| file.versions.map_or(file.floor, |(_, max)| max.max(file.floor));
+    let floor = bottom.files.iter().map(newest).max().unwrap_or_default();
+    let mut manifest = Manifest { next_file, ..bottom };
     for (layer, files) in layers {
         layer.write_manifest(shard, files)?;
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
@@ -183,7 +191,7 @@ async fn stack(checkout: &Checkout, layers: &[(&Checkout, &Manifest)], shard: Sh
         // A shard's only file is not copied. Moving a link leaves the repository as it is.
         fs::rename(&merged, &path).map_err(failed_to("rename", &path))?;
         let reader = TsmReader::open(&disk, &output, BlockCache::new(0)).await.map_err(engine_error)?;
-        manifest.files.push(file_entry(manifest.next_file, reader.meta()));
+        manifest.files.push(FileEntry { floor, ..file_entry(manifest.next_file, reader.meta()) });
         manifest.next_file += 1;
     }
     checkout.write_manifest(shard, &manifest).map(|()| manifest)

@@ -7,6 +7,8 @@ use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use crate::support::points::node_with;
+use crate::support::repository::{Fault, Repository, path_str};
 use crate::support::volume::LossMode;
 use crate::support::{Client, Node, Reply, Volume, wait_within};
 
@@ -138,4 +140,33 @@ fn disk_without_a_free_byte_is_emptied_through_the_server() {
         let rows = node.client().query("db", "SELECT * FROM kept, m");
         assert!(rows.contains("\"values\":[[1,1]]"), "{statement}: {rows}");
     }
+}
+
+#[test]
+#[ignore = "needs root: scripts/test-long full"]
+fn fill_gaps_needs_work_space_for_about_two_copies_of_the_shard() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let back_up = |batches: std::ops::Range<u64>| {
+        batches.for_each(|number| assert_eq!(write(&client, number).status, 204));
+        repository.snapshot(&node, "");
+    };
+    back_up(0..20);
+    back_up(20..40);
+    let intact = repository.files("tsm");
+    back_up(40..41);
+    let lost = repository.files("tsm").into_iter().find(|path| !intact.contains(path));
+    Fault::Remove.apply(&lost.expect("no new file"));
+
+    let volume = Volume::with_bytes(LossMode::FilesystemShutdown, 64 << 20);
+    let shard_bytes: u64 = intact.iter().map(|path| path.metadata().expect("no file").len()).sum();
+    let room = volume.path().join("room");
+    std::fs::write(&room, vec![1; shard_bytes as usize * 5 / 2]).expect("failed to write the file");
+    fill(&volume);
+    std::fs::remove_file(&room).expect("failed to remove the file");
+    let flags = format!("-fill-gaps -db db -newdb e -work {}", path_str(&volume.path()));
+    repository.restore(&node, &flags).fails_with("fills the gap");
+    let count = client.query("e", "SELECT count(v) FROM m");
+    assert!(count.contains("[[0,200000]]"), "{count}");
 }

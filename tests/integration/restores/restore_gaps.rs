@@ -147,6 +147,31 @@ fn fill_gaps_brings_back_an_overwrite_that_the_server_has_lost() {
 }
 
 #[test]
+fn fill_gaps_brings_back_a_lost_overwrite_of_a_row_that_has_a_version() {
+    let start = |join_address| Node::start_member_at("127.0.0.1", free_port(), join_address, QUIET, |_| {});
+    let (node, repository) = (start(""), Repository::new());
+    let mut peer = start(&node.bind_address);
+    wait_for_answer(&node, "status", 0, "healthy: 2 nodes");
+    execute(&node, "CREATE DATABASE d WITH REPLICATION 2");
+    write(&node, "d", &["m v=0 0"]);
+    // Rows keep their versions while a replica lacks them.
+    peer.stop();
+    let write_and_back_up = |lines: &str| {
+        assert_eq!(node.client().write("db=d&precision=h&consistency=one", lines).status, 204);
+        repository.snapshot(&node, "");
+    };
+    write_and_back_up("m v=1 1\nm v=1 2");
+    write_and_back_up("m v=2 1");
+    let overwrite = find_files(node.data_root(), "tsm").pop().expect("no file");
+    let copy = file_with(&repository.path, &fs::read(overwrite).expect("failed to read the file"));
+    back_up_without_file(&node, &repository, &copy);
+
+    let target = node_with(&[]);
+    repository.restore(&target, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&target, "e", &["m v=0 0", "m v=2 1", "m v=1 2"]);
+}
+
+#[test]
 fn fill_gaps_brings_back_a_lost_overwrite_from_a_replica_with_lower_file_numbers() {
     let start = |join_address| Node::start_member_at("127.0.0.1", free_port(), join_address, QUIET, |_| {});
     let (mut original, repository) = (start(""), Repository::new());
