@@ -26,6 +26,10 @@ jobs:
       - uses: actions/checkout@v4
       # scripts/lint installs actionlint with it.
       - uses: mamba-org/setup-micromamba@v2
+      # For the console's checks.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: .ci/run
 
   # What a newcomer runs, without root.

@@ -2,10 +2,9 @@
 import { createHash } from 'node:crypto'
 import { mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import path from 'node:path'
-import { fileURLToPath } from 'node:url'
 import { build } from 'esbuild'
 
-const appDir = path.dirname(fileURLToPath(import.meta.url))
+const appDir = import.meta.dirname
 const out = path.resolve(appDir, process.argv[2] ?? '../dist')
 const common = {
   absWorkingDir: appDir,
