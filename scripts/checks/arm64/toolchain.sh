@@ -5,8 +5,8 @@
 arm64_triple=aarch64-unknown-linux-gnu
 arm64_sysroot=/usr/aarch64-linux-gnu
 arm64_tools=${target:?}/tools/arm64
-# Debian's compiler is unpacked again when the project's compiler changes.
-debian_rust=$arm64_tools/rust-for-$(cargo --version | cut --delimiter ' ' --fields 2)
+rust_version=$(sed --quiet 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+conda_rust=$arm64_tools/rust-$rust_version
 
 # Private package lists, so that dpkg needs no foreign architecture.
 apt_options=(
@@ -46,17 +46,22 @@ write_wrapper() {
     chmod +x "$path"
 }
 
-# Debian's standard library works only with Debian's compiler, so this selects both.
-use_debian_rust() {
-    local dir=$debian_rust packages
+# Selects conda-forge's compiler, and downloads it on first use. A standard library works only with the
+# compiler that built it, so both come from there.
+use_conda_rust() {
+    local dir=$conda_rust
     if [ ! -d "$dir" ]; then
-        update_package_lists
-        mapfile -t packages < <(with_missing_dependencies rustc-web libstd-rust-web-dev)
-        unpack_packages "$dir" "${packages[@]}" libstd-rust-web-dev:arm64
+        rm --recursive --force "$dir.partial"
+        if ! command -v micromamba >/dev/null ||
+            ! micromamba create --yes --quiet --prefix "$dir.partial" --override-channels --channel conda-forge \
+                "rust>=$rust_version" "rust-std-$arm64_triple>=$rust_version" >&2; then
+            echo "found no Rust $rust_version or later for arm64: make \`rustup target add $arm64_triple\` work," \
+                "or install micromamba with access to that version on conda-forge, or set RUSTC to such a compiler" >&2
+            return 1
+        fi
+        mv "$dir.partial" "$dir"
     fi
-    export RUSTC=$dir/rustc
-    write_wrapper "$RUSTC" \
-        env "LD_LIBRARY_PATH=$dir/usr/lib/x86_64-linux-gnu" "$dir/usr/bin/rustc" --sysroot "$dir/usr"
+    export RUSTC=$dir/bin/rustc
 }
 
 # Makes the Cargo commands that follow build for arm64.
@@ -64,7 +69,7 @@ use_arm64_toolchain() {
     need cc:gcc aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu >&2
     [ -e $arm64_sysroot/include/stdio.h ] || install_packages libc6-dev-arm64-cross >&2
     if [ ! -d "$("${RUSTC:-rustc}" --print target-libdir --target $arm64_triple)" ]; then
-        if [ -d "$debian_rust" ] || ! rustup target add $arm64_triple; then use_debian_rust; fi
+        if [ -d "$conda_rust" ] || ! rustup target add $arm64_triple; then use_conda_rust; fi
     fi
     export CARGO_BUILD_TARGET=$arm64_triple
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
