@@ -4,19 +4,28 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+
 use crate::support::client::Reply;
 use crate::support::{Client, Node, encode, free_port};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
+static HS256: (&str, hmac::Algorithm) = ("HS256", hmac::HMAC_SHA256);
+static HS384: (&str, hmac::Algorithm) = ("HS384", hmac::HMAC_SHA384);
+static HS512: (&str, hmac::Algorithm) = ("HS512", hmac::HMAC_SHA512);
+
 fn query(client: &Client, parameters: &str, headers: &[(&str, &str)], statement: &str) -> Reply {
     client.request("POST", &format!("/query?{parameters}&q={}", encode(statement)), headers, b"")
 }
 
-fn token(claims: serde_json::Value, secret: &str, algorithm: jsonwebtoken::Algorithm) -> String {
-    let key = jsonwebtoken::EncodingKey::from_secret(secret.as_bytes());
-    jsonwebtoken::encode(&jsonwebtoken::Header::new(algorithm), &claims, &key)
-        .expect("failed to encode the token")
+fn token(claims: serde_json::Value, secret: &str, (name, algorithm): (&str, hmac::Algorithm)) -> String {
+    let header = serde_json::json!({"typ": "JWT", "alg": name});
+    let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let signature = hmac::sign(&hmac::Key::new(algorithm, secret.as_bytes()), signed.as_bytes());
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
 }
 
 fn node_with_users(extra_config: &str) -> Node {
@@ -58,7 +67,7 @@ fn token_times_may_have_fractions() {
         (now + 600.0, "tomorrow".into(), 401),
     ] {
         let claims = serde_json::json!({"username": "root", "exp": exp, "nbf": nbf});
-        let bearer = format!("Bearer {}", token(claims.clone(), SECRET, jsonwebtoken::Algorithm::HS256));
+        let bearer = format!("Bearer {}", token(claims.clone(), SECRET, HS256));
         let reply = query(&node.client(), "", &[("Authorization", &bearer)], "SHOW DATABASES");
         assert_eq!(reply.status, status, "{claims}: {}", reply.body);
     }
@@ -78,7 +87,6 @@ fn all_credential_types_are_verified() {
     let node = node_with_users("");
     let client = node.client();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_secs();
-    use jsonwebtoken::Algorithm::{HS256, HS384, HS512};
     let bearer = |claims, secret: &str, algorithm| format!("Bearer {}", token(claims, secret, algorithm));
     let expiry = now + 600;
     let valid_bearer = bearer(serde_json::json!({"username": "root", "exp": expiry}), SECRET, HS256);
