@@ -1,8 +1,8 @@
 //! Configures how long the allocator retains freed memory.
 //!
 //! Every snapshot frees the memory of a write cache, and the next writes allocate as much again. By default,
-//! mimalloc returns memory to the kernel once it has been free for a second, which is often just before it is
-//! needed again. Releasing a page and faulting it back in costs more than filling it.
+//! mimalloc returns memory to the kernel once it has been free for a few seconds, which is often just before
+//! it is needed again. Releasing a page and faulting it back in costs more than filling it.
 //!
 //! Freed memory is not always reused, because mimalloc keeps size classes apart. So while the cores work, a
 //! thread watches the resident heap, and returns all freed memory whenever that exceeds the budget. This
@@ -11,13 +11,15 @@
 //! mimalloc has no timer, and notices that the delay has passed only within a later call. An idle server
 //! makes no such call, so the thread also returns all freed memory once per delay.
 
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
+
+use libmimalloc_sys as mi;
 
 use crate::heartbeat::FAST_INTERVAL;
 use crate::{ErrorContext, PlainError};
@@ -27,8 +29,16 @@ const RETENTION: Duration = Duration::from_secs(300);
 /// A shorter `MIMALLOC_PURGE_DELAY` would keep the thread of an idle server busy.
 const PURGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// `mi_option_purge_delay` in mimalloc 3. The Rust binding has no constant for it.
-const PURGE_DELAY: c_int = 15;
+/// The options of mimalloc whose defaults do not suit the server.
+const OPTIONS: [(mi::mi_option_t, c_long); 4] = [
+    (mi::mi_option_purge_delay, RETENTION.as_millis() as c_long),
+    // By default, the actual delay is four times as long.
+    (mi::mi_option_arena_purge_mult, 1),
+    // By default, blocks of 32 MiB or more are returned without a delay.
+    (mi::mi_option_arena_purge_immediate_size, c_long::MAX),
+    // By default, only whole huge pages are returned if the host has them, even if this process does not.
+    (mi::mi_option_allow_thp, 1),
+];
 
 /// About the rate at which the kernel gives new pages to one thread.
 const GROWTH_BYTES_PER_MS: u64 = 2 << 20;
@@ -50,8 +60,10 @@ pub fn is_exhausted() -> bool {
 /// Makes the allocator retain freed memory for [`RETENTION`]. The `MIMALLOC_PURGE_DELAY` environment variable
 /// takes precedence.
 pub fn retain_freed_memory() {
-    // SAFETY: mimalloc accepts any option and value, and ignores unknown options.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, RETENTION.as_millis() as c_long) }
+    for (option, value) in OPTIONS {
+        // SAFETY: mimalloc accepts any option and value.
+        unsafe { mi::mi_option_set_default(option, value) }
+    }
 }
 
 /// Starts the thread that returns freed memory after the delay, and while the resident heap exceeds
@@ -96,7 +108,7 @@ fn run_purger(check: impl Fn() -> Duration, interval: Duration, purge: impl Fn()
 
 fn purge_interval() -> Duration {
     // SAFETY: mimalloc accepts any option number.
-    match unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) } {
+    match unsafe { mi::mi_option_get(mi::mi_option_purge_delay) } {
         // mimalloc returns memory at once if the delay is 0, and never if it is negative.
         ..=0 => Duration::MAX,
         delay_ms => Duration::from_millis(delay_ms as u64).max(PURGE_INTERVAL_MIN),
@@ -107,8 +119,8 @@ fn purge_interval() -> Duration {
 fn purge() {
     // SAFETY: any thread may call these at any time. The second does nothing without the first.
     unsafe {
-        libmimalloc_sys::mi_thread_init();
-        libmimalloc_sys::mi_collect(true);
+        mi::mi_thread_init();
+        mi::mi_collect(true);
     }
 }
 
@@ -160,14 +172,14 @@ mod tests {
         assert!(started.elapsed() >= interval);
     }
 
+    /// Fails if a release of mimalloc changes a default that [`OPTIONS`] describes.
     #[test]
-    fn option_number_refers_to_the_purge_delay() {
+    fn options_replace_the_known_defaults() {
         // SAFETY: mimalloc accepts any option number.
-        let delay = || unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
-        // The documented default is 1,000 ms. The adjacent options are flags and counts, so they would not
-        // match.
-        assert_eq!(delay(), 1_000);
+        let values = || OPTIONS.map(|(option, _)| unsafe { mi::mi_option_get(option) });
+        assert_eq!(values(), [1_000, 4, 32 << 10, 2]);
         retain_freed_memory();
-        assert_eq!(delay(), 300_000);
+        assert_eq!(values(), OPTIONS.map(|(_, value)| value));
+        assert_eq!(purge_interval(), RETENTION);
     }
 }
