@@ -105,9 +105,22 @@ fn find_proxy(scheme: &str, host: &str, settings: &Settings<'_>) -> Result<Optio
     let setting = either_case(&format!("{scheme}_proxy")).filter(|_| !is_exempt && !is_loopback);
     let Some((name, url)) = setting else { return Ok(None) };
     let proxy = Proxy::new(&url).ok().filter(|it| matches!(it.protocol(), Http | Https));
-    proxy.map(Some).ok_or(
+    proxy.as_ref().and_then(with_tunnel).map(Some).ok_or(
         format!("{name} must have the form http[s]://[USER:PASSWORD@]HOST[:PORT]; {NO_PROXY_ADVICE}").into(),
     )
+}
+
+/// Returns `proxy`, set to use `CONNECT` for plain HTTP too. A proxy that forwards a request may change its
+/// signed headers, and its own errors would look like those of S3.
+fn with_tunnel(proxy: &Proxy) -> Option<Proxy> {
+    let mut builder = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
+    if let Some(username) = proxy.username() {
+        builder = builder.username(username);
+    }
+    if let Some(password) = proxy.password() {
+        builder = builder.password(password);
+    }
+    builder.force_tunnel(true).build().ok()
 }
 
 /// Returns the scheme, server and path.

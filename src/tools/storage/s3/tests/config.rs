@@ -92,6 +92,18 @@ fn proxy_follows_from_the_scheme_and_no_proxy() {
     }
 }
 
+#[test]
+fn proxy_is_a_tunnel_with_the_given_address_and_credentials() {
+    let check = |url, expected| {
+        let proxy = configure("b", &[("HTTPS_PROXY", url)]).unwrap().endpoint.proxy.unwrap();
+        assert!(proxy.force_tunnel(), "{url}");
+        assert_eq!((proxy.host(), proxy.port(), proxy.username(), proxy.password()), expected);
+    };
+    check("Proxy.test:3128", ("Proxy.test", 3128, None, None));
+    check("https://id@proxy.test/", ("proxy.test", 443, Some("id"), None));
+    check("http://a%40b:c%25:d@[::1]:8080", ("[::1]", 8080, Some("a@b"), Some("c%:d")));
+}
+
 /// The examples are from "Signature Calculations for the Authorization Header" in the S3 API reference.
 #[test]
 fn signatures_match_the_examples_of_the_s3_manual() {
