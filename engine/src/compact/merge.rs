@@ -105,7 +105,7 @@ pub(crate) struct Merge<D: Disk> {
     charge: Reservation,
     /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
-    current_inputs: SmallVec<[usize; 16]>,
+    current_inputs: SmallVec<usize, 16>,
     /// Reusable row buffer for the small-series fast path.
     small_rows: SmallRows,
     pub counts: CompactionCounts,
@@ -242,7 +242,7 @@ impl<D: Disk> Merge<D> {
         if self.encodings.is_cold || self.has_versions || !self.tombstones.is_empty() {
             return Ok(false);
         }
-        let inputs: SmallVec<[&CompactionInput<D>; 16]> =
+        let inputs: SmallVec<&CompactionInput<D>, 16> =
             self.current_inputs.iter().map(|&at| &self.inputs[at]).collect();
         let cached = self.cache.as_ref().filter(|_| is_cached).map(CacheInput::all_rows);
         if cached == Some(None) || !self.small_rows.gather(&inputs, cached.flatten(), &mut self.writer)? {

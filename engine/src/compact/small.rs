@@ -108,8 +108,7 @@ impl SmallRows {
 
     /// Writes the buffered rows to the writer's current series.
     pub(crate) async fn write<D: Disk>(&self, writer: &mut TsmWriter<D>) -> Result<()> {
-        let columns: SmallVec<[_; 16]> =
-            self.columns.iter().map(|(field, column)| (*field, column)).collect();
+        let columns: SmallVec<_, 16> = self.columns.iter().map(|(field, column)| (*field, column)).collect();
         writer.write_rows(&self.times, &columns).await
     }
 }

@@ -118,7 +118,7 @@ pub(super) async fn read_chunk(
 /// from the file's schema. Otherwise, if the field also exists with another type, the empty column's type
 /// could take precedence.
 pub(crate) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) -> Result<()> {
-    let columns: SmallVec<[(FieldId, &Column); 16]> = rows
+    let columns: SmallVec<(FieldId, &Column), 16> = rows
         .fields
         .iter()
         .zip(&rows.columns)

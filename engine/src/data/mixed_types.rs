@@ -9,12 +9,12 @@
 //! records which write each value came from (see versions.rs).
 
 use hashbrown::{HashMap, HashSet};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::rows::{Field, LINEAR_SEARCH_MAX, Rows};
 
 /// Positions of the columns that share a name.
-pub(super) type ColumnGroup = SmallVec<[usize; 2]>;
+pub(super) type ColumnGroup = SmallVec<usize, 2>;
 
 impl Field {
     /// Returns whether `other` has the same name but a different type.
@@ -41,7 +41,7 @@ impl Rows {
     /// Groups the columns by name, in the order in which the names first appear.
     pub(super) fn columns_by_name(&self) -> Vec<ColumnGroup> {
         if !self.has_mixed_types() {
-            return (0..self.fields.len()).map(|at| smallvec![at]).collect();
+            return (0..self.fields.len()).map(|at| [at].into()).collect();
         }
         let (mut groups, mut group_of) = (Vec::<ColumnGroup>::new(), HashMap::new());
         for (at, field) in self.fields.iter().enumerate() {

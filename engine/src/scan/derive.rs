@@ -41,7 +41,7 @@ impl ColumnProgram {
         Ok(Self { columns: program.fields().iter().map(|name| Expr::column_index(name)).collect(), program })
     }
 
-    fn arguments<'a>(&self, columns: &'a [Column]) -> SmallVec<[Option<&'a Column>; 4]> {
+    fn arguments<'a>(&self, columns: &'a [Column]) -> SmallVec<Option<&'a Column>, 4> {
         self.columns.iter().map(|at| columns.get((*at)?)).collect()
     }
 }
@@ -121,7 +121,7 @@ impl Step {
         OutputRows { times, columns: outputs }: &mut OutputRows,
     ) {
         let expressions = self.expressions.iter().zip(&series.expressions);
-        let mut columns: SmallVec<[Column; 2]> =
+        let mut columns: SmallVec<Column, 2> =
             expressions.map(|(expr, program)| program.evaluate(times, &expr.arguments(inputs))).collect();
         if let Some((filter, program)) = self.filter.as_ref().zip(series.filter.as_ref()) {
             let selected = program.select(times, &filter.arguments(&columns));

@@ -37,7 +37,7 @@ pub fn encode<'a>(measurement: Cow<'a, [u8]>, tags: impl Iterator<Item = Label<'
     };
     let tags = tags.filter(|(name, value)| !value.is_empty() && **name != *METRIC_NAME);
     let labels = std::iter::once((Cow::Borrowed(METRIC_NAME), measurement)).chain(tags);
-    let mut labels: SmallVec<[Label; 16]> = labels.map(|(name, value)| (valid(name), valid(value))).collect();
+    let mut labels: SmallVec<Label, 16> = labels.map(|(name, value)| (valid(name), valid(value))).collect();
     labels.sort_unstable();
     if labels.iter().any(|(name, _)| name.starts_with(label::EDITS_PREFIX)) {
         apply_edits(&mut labels);
@@ -57,7 +57,7 @@ pub fn edited_label(tag_key: &[u8]) -> Option<&[u8]> {
 
 /// Applies and removes the edits among sorted labels. Those that do not fit stay as labels.
 #[cold]
-fn apply_edits(labels: &mut SmallVec<[Label<'_>; 16]>) {
+fn apply_edits(labels: &mut SmallVec<Label<'_>, 16>) {
     let mut values = BTreeMap::from_iter(labels.iter().cloned());
     for (key, edits) in labels.drain(..) {
         if let Some(name) = edited_label(&key)

@@ -248,7 +248,7 @@ impl Projection {
         if let Some(filter) = series.filter.as_ref().filter(|_| !times.is_empty()) {
             let field = |at: &usize| Some(&stored[*at]).filter(|column| !column.is_empty());
             let selected =
-                filter.select(times, &SmallVec::<[_; 4]>::from_iter(self.filter_fields.iter().map(field)));
+                filter.select(times, &SmallVec::<_, 4>::from_iter(self.filter_fields.iter().map(field)));
             if selected.count() < times.len() {
                 retain_values(times, &selected);
                 let columns = stored[..self.output_fields].iter_mut().filter(|column| !column.is_empty());

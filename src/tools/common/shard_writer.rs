@@ -97,7 +97,7 @@ impl ShardWriters {
         columns: &[(&[u8], FieldType, &Column)],
     ) -> Result<()> {
         let writer = &mut self.shards[self.current.0][self.current.1].writer;
-        let columns: SmallVec<[(FieldId, &Column); INLINE_FIELDS]> = columns
+        let columns: SmallVec<(FieldId, &Column), INLINE_FIELDS> = columns
             .iter()
             .map(|(name, field_type, column)| (writer.intern_field(name, *field_type), *column))
             .collect();

@@ -313,7 +313,7 @@ async fn write(
                 writers.begin(key, hash).await?;
             }
             let rows = series_reader::rows(span_columns);
-            let named_columns: SmallVec<[_; INLINE_FIELDS]> = rows
+            let named_columns: SmallVec<_, INLINE_FIELDS> = rows
                 .columns
                 .iter()
                 .map(|(field, column)| {

@@ -225,7 +225,7 @@ pub(crate) enum Values<'a> {
     /// Blocks in a TSM file. At high cardinality, most series have only one.
     Blocks {
         field_type: FieldType,
-        entries: SmallVec<[BlockEntry; 1]>,
+        entries: SmallVec<BlockEntry, 1>,
     },
     Wal(&'a [TimedValues]),
 }

@@ -1,7 +1,7 @@
 //! Converts an InfluxDB series to rows: decodes blocks, applies tombstones, resolves overwrites, and coerces
 //! each field to one type.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tidemark_engine::data::binary::Malformed;
 use tidemark_engine::data::{Column, ColumnData};
 use tidemark_engine::tsm::block::join_groups;
@@ -234,10 +234,10 @@ pub(crate) fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
 }
 
 /// Splits `time` into ranges in which the series' data fits in memory.
-pub(crate) fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
+pub(crate) fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<TimeRange, 1> {
     let blocks = || series.fields.iter().flat_map(|field| &field.parts).flat_map(|part| part.values.blocks());
     if blocks().map(|entry| u64::from(entry.size)).sum::<u64>() <= SPAN_BYTES {
-        return smallvec![time];
+        return [time].into();
     }
     let mut block_starts = Vec::from_iter(blocks().map(|entry| (entry.min_time, u64::from(entry.size))));
     block_starts.sort_unstable();

@@ -92,7 +92,7 @@ pub(crate) struct Keys<'f> {
     offset: u64,
     pub key: Vec<u8>,
     pub field_type: FieldType,
-    pub entries: SmallVec<[BlockEntry; 1]>,
+    pub entries: SmallVec<BlockEntry, 1>,
 }
 
 impl Keys<'_> {

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashTable;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tidemark_model::series_key;
 
 pub(crate) use self::read::read_tag_set;
@@ -131,10 +131,14 @@ impl CandidateTable {
         // A distinct value by itself does not show its series.
         let is_anonymous = self.selection.ranking == Ranking::Distinct && columns.len() == 1;
         let (picks, series_key) = (&self.picks, if is_anonymous { &[] } else { series_key });
-        let rows: SmallVec<[usize; 8]> = picks.iter().map(|pick| pick.row).collect();
+        let rows: SmallVec<usize, 8> = picks.iter().map(|pick| pick.row).collect();
         let rows = pick_rows(times, columns, &rows);
-        let batch =
-            Batch::new(rows, smallvec![0; picks.len()], smallvec![series_key.to_vec()], &self.batch_bytes);
+        let batch = Batch::new(
+            rows,
+            smallvec::from_elem(0, picks.len()),
+            [series_key.to_vec()].into(),
+            &self.batch_bytes,
+        );
         for (pick, row) in picks.iter().zip(0..) {
             let window = self.windows.entry(pick.window).or_default();
             let candidate = Candidate { rank: pick.rank, batch: batch.clone(), row };

@@ -28,8 +28,8 @@ const WORST: Rank = (u64::MAX, u64::MAX);
 pub(super) struct Batch {
     pub rows: OutputRows,
     /// For each row, an index into `series_keys`.
-    pub series: SmallVec<[u32; 4]>,
-    pub series_keys: SmallVec<[Vec<u8>; 1]>,
+    pub series: SmallVec<u32, 4>,
+    pub series_keys: SmallVec<Vec<u8>, 1>,
     /// The memory of all live batches of the table.
     total_bytes: Rc<Cell<u64>>,
 }
@@ -37,8 +37,8 @@ pub(super) struct Batch {
 impl Batch {
     pub(super) fn new(
         rows: OutputRows,
-        series: SmallVec<[u32; 4]>,
-        series_keys: SmallVec<[Vec<u8>; 1]>,
+        series: SmallVec<u32, 4>,
+        series_keys: SmallVec<Vec<u8>, 1>,
         total_bytes: &Rc<Cell<u64>>,
     ) -> Rc<Self> {
         let batch = Self { rows, series, series_keys, total_bytes: total_bytes.clone() };

@@ -51,7 +51,7 @@ pub struct PartialTable {
     window: Option<Window>,
     /// The start time reported for the single window of a query without windows.
     range_start: i64,
-    calls: SmallVec<[PartialCall; 2]>,
+    calls: SmallVec<PartialCall, 2>,
     /// One state per entry of `calls`.
     states: Vec<State>,
     /// One builder for each call that has a summary, in the order of `calls`.
@@ -75,7 +75,7 @@ impl PartialTable {
         Self {
             window,
             range_start,
-            calls: SmallVec::from_slice(calls),
+            calls: SmallVec::from(calls),
             states,
             summaries: calls
                 .iter()

@@ -156,7 +156,7 @@ pub(crate) struct LimitHint {
 }
 
 /// With many series, most have one block per source.
-pub(crate) type BlockList = SmallVec<[Block; 1]>;
+pub(crate) type BlockList = SmallVec<Block, 1>;
 
 /// The blocks of a series in one source, in time order, and the tombstones that apply to them.
 #[derive(Default)]
