@@ -19,7 +19,7 @@ pub struct TlsConnector(Arc<ClientConfig>);
 
 impl TlsConnector {
     pub fn new(trust: Trust) -> Self {
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let builder = ClientConfig::builder_with_provider(crate::crypto_provider().into());
         Self(trust.configure(builder.with_safe_default_protocol_versions().expect("ring supports TLS 1.3")))
     }
 }

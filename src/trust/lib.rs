@@ -2,16 +2,20 @@
 //!
 //! A server's certificate must be a trusted one or be signed by one. In both cases it must be within its
 //! validity period and list the server's name.
+//!
+//! The server's own listeners share the [`crypto_provider`] of these clients.
 
 mod connector;
+mod provider;
 mod stores;
 
 use std::sync::Arc;
 
 pub use connector::TlsConnector;
+pub use provider::crypto_provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -36,7 +40,7 @@ impl Trust {
     pub fn only(certificates: Vec<CertificateDer<'static>>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = provider::SIGNATURE_ALGORITHMS;
         Self { certificates, roots, algorithms, skips_verification: false }
     }
 

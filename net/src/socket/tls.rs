@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn plain_http_on_a_tls_port_gets_400() {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(tidemark_trust::crypto_provider());
         let builder =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = builder.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(NoCertificate));

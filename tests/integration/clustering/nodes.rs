@@ -132,8 +132,7 @@ fn rpc_over_tls_requires_a_client_certificate() {
     let trusted: Vec<_> = CertificateDer::pem_slice_iter(LOCALHOST_PEM.as_bytes()).flatten().collect();
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(trusted.clone());
-    let builder =
-        rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let builder = rustls::ClientConfig::builder_with_provider(tidemark_trust::crypto_provider().into());
     let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
     let builder = builder.with_root_certificates(roots);
     let key = PrivateKeyDer::from_pem_slice(LOCALHOST_PEM.as_bytes()).expect("invalid private key");

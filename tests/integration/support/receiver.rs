@@ -20,7 +20,7 @@ pub const SELF_SIGNED_PEM: &str = include_str!("self_signed.pem");
 fn tls_config() -> Arc<rustls::ServerConfig> {
     let chain = CertificateDer::pem_slice_iter(SELF_SIGNED_PEM.as_bytes()).flatten().collect();
     let key = PrivateKeyDer::from_pem_slice(SELF_SIGNED_PEM.as_bytes()).expect("invalid private key");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tidemark_trust::crypto_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider);
     let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
     Arc::new(

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 pub fn tls_client(certificate: &str) -> rustls::ClientConnection {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tidemark_trust::crypto_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config =
         builder.expect("unsupported TLS versions").with_root_certificates(trusted).with_no_client_auth();

@@ -45,7 +45,7 @@ impl TlsPolicy {
         if versions.is_empty() {
             return Err("tls.min-version is above tls.max-version".into());
         }
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = tidemark_trust::crypto_provider();
         if !tls.ciphers.is_empty() {
             let supported: Vec<String> =
                 provider.cipher_suites.iter().map(|suite| format!("{:?}", suite.suite())).collect();

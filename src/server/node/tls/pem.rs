@@ -141,7 +141,7 @@ VA==
         let key_path = if key.is_empty() { Path::new("") } else { &key_path };
         let certificate = ConfiguredFile { setting: "tls-certificate", path: &certificate_path };
         let key = ConfiguredFile { setting: "tls-key", path: key_path };
-        let actual = read(&rustls::crypto::ring::default_provider(), certificate, key);
+        let actual = read(&tidemark_trust::crypto_provider(), certificate, key);
         match (actual, expected) {
             (Ok(_), Ok(())) => {}
             (Err(error), Err(expected)) => assert!(error.to_string().contains(expected), "{error}"),

@@ -96,7 +96,7 @@ fn server_that_never_responded_gets_few_attempts() {
 #[test]
 fn certificate_is_trusted_only_with_the_ca_bundle() {
     let pem = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/localhost.pem");
-    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(tidemark_trust::crypto_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
