@@ -23,7 +23,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
 }
 
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String> {
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let units = bytes.as_chunks().0.iter().copied().map(unit);
     char::decode_utf16(units)
         .collect::<Result<String, _>>()
         .map_err(|_| ConfigError("the file is neither UTF-16 nor UTF-8: save it as UTF-8".to_owned()))

@@ -12,7 +12,7 @@ const SAMPLE_BYTES_MAX: u64 = 1 << 20;
 const SAMPLE_RECORDS_MAX: usize = 100;
 
 /// Of those that fit equally well, the last is used, because it is the least likely to be part of a cell.
-const SEPARATORS: [u8; 4] = [b',', b'|', b';', b'\t'];
+const SEPARATORS: [u8; 4] = *b",|;\t";
 
 /// Returns the dialect. Without `-skip`, its `skip` is the number of lines that seem to be titles.
 pub(crate) fn detect(input: impl BufRead, options: &Options) -> Result<Dialect> {

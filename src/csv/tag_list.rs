@@ -52,7 +52,7 @@ impl TagLists {
             return;
         }
         let example = || Example::new(line, list);
-        let has_marks = |text: &str| [b',', b' ', b'='].iter().any(|mark| find(text, 0, *mark).is_some());
+        let has_marks = |text: &str| b", =".iter().any(|mark| find(text, 0, *mark).is_some());
         self.contradicts_shell |= lacks_header || list.is_empty() || row.table.has_apostrophes;
         self.contradicts_server |=
             pairs.iter().any(|(key, value)| value.is_empty() || has_marks(key) || has_marks(value));
@@ -133,6 +133,6 @@ pub(crate) fn split<'a>(
 
 /// Returns whether two keys are in the shell's order, which includes the `=`, or in the server's.
 fn is_before(first: &str, second: &str) -> bool {
-    first.bytes().chain([b'=']).lt(second.bytes().chain([b'=']))
+    first.bytes().chain(*b"=").lt(second.bytes().chain(*b"="))
         || unescape_tag(first.as_bytes()) < unescape_tag(second.as_bytes())
 }

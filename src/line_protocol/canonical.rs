@@ -145,7 +145,7 @@ impl Canonicalizer {
         self.segments.clear();
         let is_well_formed = delimiters.len() % 2 == 1;
         let mut tags = Vec::with_capacity(delimiters.len() / 2);
-        for (nth, delimiters) in delimiters.chunks_exact(2).enumerate() {
+        for (nth, delimiters) in delimiters.as_chunks::<2>().0.iter().enumerate() {
             let (comma, equals) = (delimiters[0] as usize, delimiters[1] as usize);
             let name = &body[comma + 1..equals];
             if !is_well_formed || body[comma] != b',' || body[equals] != b'=' || name == b"time" {

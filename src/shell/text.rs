@@ -70,10 +70,12 @@ impl<R: Read> Utf16Reader<R> {
         let mut bytes = std::mem::take(&mut self.partial_char_bytes);
         let is_eof = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes)? == 0;
         let mut units: Vec<u16> = bytes
-            .chunks_exact(2)
-            .map(|pair| match self.order {
-                Utf16::Little => u16::from_le_bytes([pair[0], pair[1]]),
-                Utf16::Big => u16::from_be_bytes([pair[0], pair[1]]),
+            .as_chunks()
+            .0
+            .iter()
+            .map(|&pair| match self.order {
+                Utf16::Little => u16::from_le_bytes(pair),
+                Utf16::Big => u16::from_be_bytes(pair),
             })
             .collect();
         // Hold back a high surrogate until the low surrogate arrives.

@@ -38,7 +38,7 @@ pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
 
 #[inline(always)]
 fn pack_words(values: &[u64], width: u32, out: &mut [u8]) {
-    let mut words = out.chunks_exact_mut(8);
+    let mut words = out.as_chunks_mut::<8>().0.iter_mut();
     let (mut word, mut bits) = (0u64, 0u32);
     for &value in values {
         debug_assert!(width == 64 || value >> width == 0, "BUG: value exceeds the bit width");
@@ -46,14 +46,14 @@ fn pack_words(values: &[u64], width: u32, out: &mut [u8]) {
         bits += width;
         if bits >= 64 {
             if let Some(slot) = words.next() {
-                slot.copy_from_slice(&word.to_le_bytes());
+                *slot = word.to_le_bytes();
             }
             bits -= 64;
             word = if bits == 0 { 0 } else { value >> (width - bits) };
         }
     }
     if let Some(slot) = words.next() {
-        slot.copy_from_slice(&word.to_le_bytes());
+        *slot = word.to_le_bytes();
     }
 }
 

@@ -37,7 +37,7 @@ impl Default for Datagrams {
 impl Datagrams {
     /// Returns the datagrams and their senders in order of arrival.
     pub fn iter(&self) -> impl Iterator<Item = (Peer, &[u8])> {
-        let slots = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
+        let slots = self.bytes.as_chunks::<DATAGRAM_BYTES_MAX>().0.iter();
         slots.zip(&self.entries).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
@@ -56,7 +56,9 @@ impl Datagrams {
         self.entries.clear();
         let mut vectors: Vec<libc::iovec> = self
             .bytes
-            .chunks_exact_mut(DATAGRAM_BYTES_MAX)
+            .as_chunks_mut::<DATAGRAM_BYTES_MAX>()
+            .0
+            .iter_mut()
             .map(|bytes| libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() })
             .collect();
         let mut addresses: [SockAddrStorage; DATAGRAMS_MAX] =

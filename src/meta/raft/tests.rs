@@ -288,7 +288,7 @@ impl World {
                 disk.set_capacity(Some(disk.used_bytes()));
             }
             _ => {
-                for (_, disk) in self.disks.borrow().iter() {
+                for disk in self.disks.borrow().values() {
                     disk.set_capacity(None);
                 }
             }
@@ -305,7 +305,7 @@ impl World {
     async fn recover(self: &Rc<Self>, nodes: u64) -> Result<(), String> {
         self.net.blocked_links.borrow_mut().clear();
         self.net.loss_percent.set(0);
-        for (_, disk) in self.disks.borrow().iter() {
+        for disk in self.disks.borrow().values() {
             disk.set_capacity(None);
         }
         for node in (1..=nodes).map(NodeId) {

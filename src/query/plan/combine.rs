@@ -78,9 +78,7 @@ impl Planner<'_> {
                 Node::DatePart(LocalPart(part, _)) => {
                     Some(types.len() + select.date_parts.iter().position(|it| it == part)?)
                 }
-                _ => {
-                    expr.function().map(|_| Some(positions[expr]).filter(|_| !select.is_always_null(expr)))?
-                }
+                _ => expr.function().map(|_| (!select.is_always_null(expr)).then(|| positions[expr]))?,
             }))
         };
         for field in &fields {
@@ -310,14 +308,14 @@ fn common_interval(select: &BoundSelect, resolution: i64) -> Option<Interval> {
 /// Returns the windows in which the cores summarize the points of a counter function, if they do. A segment
 /// counts as a whole, so its window divides the `lengths`: a schedule's resolution and a maximum age.
 fn segment_windows(select: &BoundSelect, lengths: [Option<i64>; 2]) -> Option<Windows> {
-    let windows = Some(select.windows).filter(|_| select.reads_points())?;
+    let windows = select.reads_points().then_some(select.windows)?;
     let interval = match lengths {
         [None, None] if windows.interval.is_none_or(Interval::is_calendar) => return Some(windows),
         [None, None] => windows.fixed_subdivision((windows.start, windows.end))?,
         _ => common_interval(select, lengths.into_iter().flatten().fold(DAY, gcd))?,
     };
-    Some(Windows { interval: Some(interval), zone: None, ..windows })
-        .filter(|_| interval.every >= PARTIAL_WINDOW_MIN)
+    let segment = Windows { interval: Some(interval), zone: None, ..windows };
+    (interval.every >= PARTIAL_WINDOW_MIN).then_some(segment)
 }
 
 /// Turns `mean(x)` into `1.0 * sum(x) / count(x)`, corrected for a sum that wraps.

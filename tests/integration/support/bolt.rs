@@ -46,7 +46,7 @@ pub fn write(tables: &Tables) -> Vec<u8> {
 
 /// Computes the checksums of the meta pages that the file is long enough for.
 pub fn set_checksums(file: &mut [u8]) {
-    for page in file.chunks_exact_mut(PAGE_BYTES).take(2) {
+    for page in file.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().take(2) {
         let mut hash = 14_695_981_039_346_656_037_u64;
         for byte in &page[16..72] {
             hash = (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211);

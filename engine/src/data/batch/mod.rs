@@ -504,8 +504,8 @@ impl Header {
         bytes[16..24].copy_from_slice(&node.to_le_bytes());
         let counts =
             [self.series, self.layouts, self.rows, self.series_bytes, self.layout_bytes, self.row_bytes];
-        for (out, count) in bytes[24..].chunks_exact_mut(4).zip(counts) {
-            out.copy_from_slice(&count.to_le_bytes());
+        for (out, count) in bytes[24..].as_chunks_mut().0.iter_mut().zip(counts) {
+            *out = count.to_le_bytes();
         }
         bytes
     }

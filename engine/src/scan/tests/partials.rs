@@ -37,9 +37,7 @@ fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, V
         | PartialKind::Values
         | PartialKind::Segments
         | PartialKind::Sketch
-        | PartialKind::SketchUnion => {
-            Some((0, Value::Integer(rows.len() as i64))).filter(|_| !rows.is_empty())
-        }
+        | PartialKind::SketchUnion => (!rows.is_empty()).then_some((0, Value::Integer(rows.len() as i64))),
         PartialKind::Sum => {
             let sum: f64 = rows.iter().map(|row| number(&row.1)).sum();
             rows.first().and_then(|row| match row.1 {

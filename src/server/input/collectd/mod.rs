@@ -360,8 +360,7 @@ fn parse_values(body: &[u8]) -> Option<Vec<f64>> {
     if rest.len() != 8 * count {
         return None;
     }
-    let values = kinds.iter().zip(rest.chunks_exact(8)).map(|(kind, bytes)| {
-        let bytes: [u8; 8] = bytes.try_into().ok()?;
+    let values = kinds.iter().zip(rest.as_chunks().0).map(|(kind, &bytes)| {
         Some(match kind {
             // The types are 0 COUNTER, 1 GAUGE (little-endian), 2 DERIVE and 3 ABSOLUTE.
             0 | 3 => u64::from_be_bytes(bytes) as f64,
