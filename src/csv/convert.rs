@@ -1,5 +1,6 @@
 //! Turns rows into line protocol with timestamps in nanoseconds.
 
+use std::fmt::NumBuffer;
 use std::io::{self, BufRead};
 use std::ops::Range;
 use std::rc::Rc;
@@ -152,7 +153,7 @@ impl Point {
         }
         self.time = choose_time(row, instant, self.series, plan)?;
         self.line.push(b' ');
-        self.line.extend_from_slice(itoa::Buffer::new().format(self.time).as_bytes());
+        self.line.extend_from_slice(self.time.format_into(&mut NumBuffer::new()).as_bytes());
         Ok(())
     }
 

@@ -6,6 +6,7 @@
 //! rejected points.
 
 use std::borrow::Borrow;
+use std::fmt::NumBuffer;
 
 use tidemark_model::point;
 use tidemark_model::{FieldType, MARKER_FIELD, Value, series_key};
@@ -30,7 +31,7 @@ pub fn put_point<'a>(
         }
     }
     out.push(b' ');
-    out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
+    out.extend_from_slice(timestamp.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Appends a sample that is not finite as a field, in Prometheus's spelling.
@@ -86,11 +87,11 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Float(value) => put_float(out, *value),
         Value::Integer(value) => {
-            out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes());
+            out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
             out.push(b'i');
         }
         Value::Unsigned(value) => {
-            out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes());
+            out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
             out.push(b'u');
         }
         Value::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),

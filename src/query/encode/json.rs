@@ -3,6 +3,7 @@
 //! A *document* is one top-level `{"results":[…]}` object. An unchunked response is a single document, and a
 //! chunked response has one per chunk.
 
+use std::fmt::NumBuffer;
 use std::rc::Rc;
 
 use super::Options;
@@ -272,7 +273,7 @@ pub(super) fn put_strings(out: &mut Vec<u8>, items: &[Vec<u8>]) {
 #[inline]
 pub(super) fn put_integer(out: &mut Vec<u8>, value: i64) {
     let Ok(small @ 0..1000) = u32::try_from(value) else {
-        return out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+        return out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
     };
     // A copy of fixed size needs neither a call nor a branch on the length.
     let digits = (small / 100) | ((small / 10 % 10) << 8) | ((small % 10) << 16) | 0x0030_3030;
@@ -284,7 +285,7 @@ pub(super) fn put_integer(out: &mut Vec<u8>, value: i64) {
 
 #[inline]
 pub(super) fn put_unsigned(out: &mut Vec<u8>, value: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+    out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Appends a float in Go's shortest form. Uses an exponent if the magnitude is below 1e-6 or at least 1e21.

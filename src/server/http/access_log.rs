@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::fmt::Write as _;
+use std::fmt::{NumBuffer, Write as _};
 
 use http::Response;
 use http::header;
@@ -100,7 +100,7 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
             filter.len() == 3
                 && filter
                     .bytes()
-                    .zip(itoa::Buffer::new().format(status).bytes())
+                    .zip(status.format_into(&mut NumBuffer::new()).bytes())
                     .all(|(expected, digit)| expected.eq_ignore_ascii_case(&b'x') || expected == digit)
         })
 }
@@ -115,7 +115,7 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_
         },
         (None, user) => loggable_user(user),
     };
-    let (redactor, mut number) = (Redactor::for_request(head), itoa::Buffer::new());
+    let (redactor, mut number) = (Redactor::for_request(head), NumBuffer::new());
     let mut line = String::with_capacity(TYPICAL_LINE_BYTES);
     match head.header(FORWARDED_FOR) {
         "" => {}
@@ -126,7 +126,7 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_
     line.push_str(&format_target(head.parts.uri.path(), &head.parameters, &redactor));
     let _ = write!(line, " {:?}", head.parts.version);
     line.extend(head.form.get().map(|fields| format_form(fields, &redactor)));
-    let length = response_length(reply.body()).map_or("-", |length| number.format(length));
+    let length = response_length(reply.body()).map_or("-", |length| length.format_into(&mut number));
     line.extend(["\" ", reply.status().as_str(), " ", length]);
     for text in [referer(head.header(header::REFERER)).as_str(), head.header(header::USER_AGENT)] {
         line.extend([" \"", &or_dash(text), "\""]);
@@ -135,7 +135,7 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_
     // The ID is not quoted, so with spaces it could imitate the fields of another log.
     line.push(' ');
     line.extend(request_id.chars().map(|c| if c.is_ascii_whitespace() { '_' } else { c }));
-    line.extend([" ", number.format(elapsed_ns / 1000), "\n"]);
+    line.extend([" ", (elapsed_ns / 1000).format_into(&mut number), "\n"]);
     match redact_tokens(&line) {
         Cow::Borrowed(_) => line,
         Cow::Owned(redacted) => redacted,

@@ -5,6 +5,7 @@
 //! reported to it.
 
 use std::cell::{Cell, RefCell};
+use std::fmt::NumBuffer;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -164,7 +165,7 @@ impl Sink for LineCollector<'_> {
         } else {
             self.bytes.extend_from_slice(without_timestamp(point.text));
             self.bytes.push(b' ');
-            self.bytes.extend_from_slice(itoa::Buffer::new().format(point.timestamp).as_bytes());
+            self.bytes.extend_from_slice(point.timestamp.format_into(&mut NumBuffer::new()).as_bytes());
         }
         self.bytes.push(b'\n');
         self.points += 1;

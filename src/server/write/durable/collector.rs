@@ -3,6 +3,8 @@
 //! Each row but a marker becomes one line with a timestamp in nanoseconds. The collector remembers which
 //! batch has the row, so that the line can be withheld if this node does not store it.
 
+use std::fmt::NumBuffer;
+
 use tidemark_engine::data::RetentionPolicyId;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Point, ROW_FIELDS_MAX};
@@ -120,7 +122,7 @@ impl Collector {
         if last.replace(timestamp) != Some(timestamp) {
             digits.clear();
             digits.push(b' ');
-            digits.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
+            digits.extend_from_slice(timestamp.format_into(&mut NumBuffer::new()).as_bytes());
         }
         if line.ends_with(digits) {
             self.text.extend_from_slice(line);
