@@ -11,7 +11,7 @@
 //! out.
 
 use crate::codec::DecodeError;
-use crate::codec::bitpack::{pack, packed_len, unpack, width_of};
+use crate::codec::bitpack::{pack, packed_len, unpack};
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_varint};
 
 const RUNS: u8 = 0;
@@ -55,7 +55,7 @@ pub(crate) fn encode(positions: &[u32], out: &mut Vec<u8>) {
             combined_bits |= *gap;
             next = position.wrapping_add(1);
         }
-        let width = width_of(combined_bits);
+        let width = combined_bits.bit_width();
         packed.push(width as u8);
         pack(&gaps[..group.len()], width, &mut packed);
     }

@@ -38,7 +38,7 @@ pub fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[inline]
 fn varint_length(value: u64) -> usize {
     // Computes `bits.div_ceil(7)` without dividing by 7.
-    let bits = u64::BITS - (value | 1).leading_zeros();
+    let bits = (value | 1).bit_width();
     (9 * bits as usize + 64) / 64
 }
 

@@ -19,7 +19,7 @@ use std::mem::ManuallyDrop;
 
 use tidemark_model::dispatch;
 
-use super::bitpack::{pack, packed_len, unpack_with, width_of};
+use super::bitpack::{pack, packed_len, unpack_with};
 use super::choice::sample;
 use super::lanes::{Lanes, SHIFT_ORDER, Simd, Transform};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
@@ -147,7 +147,7 @@ pub(super) fn choose_decimals(values: &[f64], format: Format) -> Option<(Decimal
                     false => exceptions += 1,
                 }
             }
-            let width = if min <= max { u64::from(width_of(max.wrapping_sub(min) as u64)) } else { 0 };
+            let width = if min <= max { u64::from((max.wrapping_sub(min) as u64).bit_width()) } else { 0 };
             let bits = sample.len() as u64 * width + exceptions * EXCEPTION_BITS;
             if bits < best_bits {
                 (best, best_bits) = (Some((places, precision)), bits);
@@ -270,7 +270,7 @@ pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
         counts.truncate(PATTERNS_MAX);
         let covered: usize = counts.iter().map(|(count, _)| count).sum();
         let exceptions = (sample.len() - covered) as u64;
-        let id_width = u64::from(width_of(counts.len().saturating_sub(1) as u64));
+        let id_width = u64::from((counts.len().saturating_sub(1) as u64).bit_width());
         let bits = sample.len() as u64 * (u64::from(right) + id_width) + exceptions * 32;
         // On a tie, shorter patterns also cover more of the values outside the sample.
         if bits <= best.1 {
@@ -300,7 +300,7 @@ pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     for (_, left) in &exceptions {
         out.extend_from_slice(&left.to_le_bytes());
     }
-    pack(&ids, width_of(params.patterns.len() as u64 - 1), out);
+    pack(&ids, (params.patterns.len() as u64 - 1).bit_width(), out);
     let rights: Vec<u64> = values.iter().map(|value| value.to_bits() & mask).collect();
     pack(&rights, params.right_bits, out);
 }
@@ -338,7 +338,7 @@ pub(crate) fn decode_rd(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) ->
     let exceptions = take_count(bytes, count)?;
     let positions = take_bytes(bytes, exceptions * 2)?;
     let exception_lefts = take_bytes(bytes, exceptions * 2)?;
-    let id_width = width_of(patterns as u64 - 1);
+    let id_width = (patterns as u64 - 1).bit_width();
     // An id may be narrower than the three bits that a table lookup reads, so the lookup also sees bits of
     // the next id. Repeat the table so that the extra bits have no effect.
     for at in 1 << id_width..PATTERNS_MAX {

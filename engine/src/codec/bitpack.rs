@@ -12,12 +12,6 @@ use tidemark_model::dispatch;
 use super::lanes::{Lanes, Simd, each};
 use super::{DecodeError, Prefix};
 
-/// Returns the number of bits needed to represent `value`.
-#[inline]
-pub(crate) fn width_of(value: u64) -> u32 {
-    64 - value.leading_zeros()
-}
-
 /// Returns the size in bytes of `count` values of `width` bits.
 #[inline]
 pub(crate) fn packed_len(count: usize, width: u32) -> usize {

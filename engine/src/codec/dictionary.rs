@@ -6,7 +6,7 @@
 
 use hashbrown::HashMap;
 
-use super::bitpack::{pack, unpack, width_of};
+use super::bitpack::{pack, unpack};
 use super::string::{put_list, take_list};
 use super::varint::{put_varint, take_byte, take_count};
 use super::{DecodeError, Format};
@@ -37,7 +37,7 @@ pub(crate) fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
 pub(crate) fn encode(strings: &[&[u8]], ids: &[u64], format: Format, out: &mut Vec<u8>) {
     put_varint(out, strings.len() as u64);
     put_list(strings.iter().copied(), format, out);
-    let width = width_of(strings.len() as u64 - 1);
+    let width = (strings.len() as u64 - 1).bit_width();
     out.push(width as u8);
     pack(ids, width, out);
 }

@@ -16,7 +16,7 @@
 
 use tidemark_model::dispatch;
 
-use super::bitpack::{pack, packed_len, unpack_with, width_of};
+use super::bitpack::{pack, packed_len, unpack_with};
 use super::choice::keep_shorter;
 use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
@@ -79,8 +79,8 @@ pub(super) fn encode_packed(values: &[i64], out: &mut Vec<u8>) {
     }
     let mut deltas = SmallBuf::new();
     let (delta_min, delta_max) = differences(values, &mut deltas);
-    let frame_width = width_of(max.wrapping_sub(min) as u64);
-    let delta_width = width_of(delta_max.wrapping_sub(delta_min) as u64);
+    let frame_width = (max.wrapping_sub(min) as u64).bit_width();
+    let delta_width = (delta_max.wrapping_sub(delta_min) as u64).bit_width();
 
     let mut best = (packed_len(count, frame_width) + 1, FRAME, frame_width);
     let mut consider = |length: usize, encoding: u8, width: u32| {

@@ -9,7 +9,7 @@
 
 use tidemark_model::dispatch;
 
-use super::bitpack::{get_at_bit, pack, packed_len, unpack_prefix, width_of};
+use super::bitpack::{get_at_bit, pack, packed_len, unpack_prefix};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 use super::{DecodeError, Prefix};
 
@@ -24,12 +24,12 @@ pub(crate) fn histogram(values: &[u64]) -> Histogram {
     dispatch!(|| {
         for group in groups {
             for (lane, &value) in lanes.iter_mut().zip(group) {
-                lane[width_of(value) as usize] += 1;
+                lane[value.bit_width() as usize] += 1;
             }
         }
     });
     for &value in rest {
-        lanes[0][width_of(value) as usize] += 1;
+        lanes[0][value.bit_width() as usize] += 1;
     }
     std::array::from_fn(|width| lanes.iter().map(|lane| lane[width]).sum())
 }
@@ -37,7 +37,7 @@ pub(crate) fn histogram(values: &[u64]) -> Histogram {
 /// Returns the width that minimizes the encoded size, and that size in bytes.
 pub(crate) fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
     let max_width = widths.iter().rposition(|&numbers| numbers > 0).unwrap_or(0) as u32;
-    let position_width = width_of(count as u64);
+    let position_width = (count as u64).bit_width();
     let (mut best, mut best_len) = (max_width, packed_len(count, max_width) + 3);
     let mut patches = 0;
     for width in (0..max_width).rev() {
@@ -73,9 +73,9 @@ pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     pack(values, width, out);
     put_varint(out, positions.len() as u64);
     if !positions.is_empty() {
-        let high_width = width_of(high_bits_union);
+        let high_width = high_bits_union.bit_width();
         out.push(high_width as u8);
-        pack(&positions, width_of(values.len() as u64), out);
+        pack(&positions, (values.len() as u64).bit_width(), out);
         pack(&highs, high_width, out);
     }
 }
@@ -97,7 +97,7 @@ pub(crate) fn decode(bytes: &mut &[u8], prefix: Prefix, out: &mut Vec<i64>) -> R
     if high_width == 0 || width + high_width > 64 {
         return Err(DecodeError("invalid patch bit width"));
     }
-    let position_width = width_of(count as u64);
+    let position_width = (count as u64).bit_width();
     let positions = 8 * (all.len() - bytes.len());
     take_bytes(bytes, packed_len(patches, position_width))?;
     let highs = 8 * (all.len() - bytes.len());

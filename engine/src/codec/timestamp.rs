@@ -19,7 +19,7 @@ use std::ops::Range;
 
 use tidemark_model::{TimeRange, dispatch};
 
-use super::bitpack::{pack, unpack, width_of};
+use super::bitpack::{pack, unpack};
 use super::choice::keep_shorter;
 use super::delta::{PrefixSum, min_max};
 use super::lanes::{Simd, map_in_place};
@@ -90,7 +90,7 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     let slope = span / scaled.len() as u64;
     let residuals = residuals_of(scaled, slope as i64);
     let (min, max) = min_max(&residuals);
-    let width = width_of(max.wrapping_sub(min) as u64);
+    let width = (max.wrapping_sub(min) as u64).bit_width();
     out.push(LINEAR);
     put_scaled(out, unit);
     put_varint(out, slope);

@@ -74,7 +74,7 @@ pub(crate) async fn select(
             (min, max) = (min.min(bounds.0), max.max(bounds.1));
             context.consume_cpu_budget(part.entries() as u64).await?;
         }
-        let shift = (u64::BITS - (max - min).leading_zeros()).saturating_sub(BUCKET_BITS);
+        let shift = (max - min).bit_width().saturating_sub(BUCKET_BITS);
         let bucket = move |key: u64| ((key - min) >> shift) as usize;
         let mut counts = vec![0u64; 1 << BUCKET_BITS];
         for_each(parts, context, |key, count| {

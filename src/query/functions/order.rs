@@ -35,7 +35,7 @@ pub(crate) async fn sort_range<T: PartialOrd + Copy, R>(
     positions: Range<usize>,
     context: &QueryContext,
 ) -> Result<()> {
-    let mut next = Some(Part::new(0..rows.len(), usize::BITS - rows.len().leading_zeros()));
+    let mut next = Some(Part::new(0..rows.len(), rows.len().bit_width()));
     let (mut sorter, mut postponed) = (Sorter { rows, context }, Vec::new());
     let is_needed = |part: &Part| part.rows.start < positions.end && positions.start < part.rows.end;
     while let Some(part) = next.take().filter(is_needed).or_else(|| postponed.pop()) {
@@ -264,7 +264,7 @@ impl<T: PartialOrd + Copy, R> Sorter<'_, T, R> {
     /// Swaps a few rows to break up patterns that cause unbalanced partitions.
     fn break_patterns(&mut self, start: usize, end: usize) {
         let length = end - start;
-        let mask = (1u64 << (usize::BITS - length.leading_zeros())) - 1;
+        let mask = (1u64 << length.bit_width()) - 1;
         let mut random = length as u64;
         let first = start + length / 4 * 2 - 1;
         for at in first..first + 3 {
