@@ -84,7 +84,7 @@ impl<'a> Number<'a> {
     fn whole_text(&self) -> String {
         let mut text = Vec::new();
         self.put_whole(&mut text);
-        String::from_utf8_lossy(&text).into_owned()
+        String::from_utf8_lossy_owned(text)
     }
 
     /// Returns whether this is a whole number that is neither a float nor the way in which one is printed.

@@ -393,5 +393,5 @@ fn decompress(file: impl Read) -> Option<String> {
     let mut head = Vec::new();
     // A truncated gzip file yields some text before the error.
     let is_valid = MultiGzDecoder::new(file).take(HEAD_BYTES).read_to_end(&mut head).is_ok();
-    (is_valid || !head.is_empty()).then(|| String::from_utf8_lossy(&head).into_owned())
+    (is_valid || !head.is_empty()).then(|| String::from_utf8_lossy_owned(head))
 }

@@ -118,7 +118,7 @@ pub(super) fn read_error_body(response: Response<ureq::Body>, bytes_max: u64) ->
     if is_message_pack && let Ok(document) = read_document(&mut Decoder::new(&bytes[..]), &[]) {
         return serde_json::json!({ "error": document.first_error() }).to_string();
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// Returns the `error` field of a JSON body, or else the entire body.
