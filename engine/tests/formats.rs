@@ -33,7 +33,7 @@ fn read_file(disk: &SimDisk, bytes: Vec<u8>) -> Contents {
     })
 }
 
-/// An upgrade of zstd may change the bytes of format 3 without changing the format.
+/// An upgrade of zstd or LZ4 may change the bytes without changing the format.
 #[test]
 fn tsm_output_matches_the_golden_files() {
     for (name, format) in [("format1.tsm", Format::Basic), ("format3.tsm", Format::Extended)] {
@@ -55,6 +55,15 @@ fn choice_of_encodings_does_not_affect_the_contents() {
     write(&disk, Encodings::hot(Format::Basic));
     let expected = read_file(&disk, file_bytes(&disk));
     assert!(read_file(&disk, include_bytes!("golden/format1_shared_choices.tsm").to_vec()) == expected);
+}
+
+/// `lz4_flex` 0.14 chose other matches than later versions do.
+#[test]
+fn choice_of_lz4_matches_does_not_affect_the_contents() {
+    let disk = disk();
+    write(&disk, Encodings::hot(Format::Basic));
+    let expected = read_file(&disk, file_bytes(&disk));
+    assert!(read_file(&disk, include_bytes!("golden/format1_earlier_lz4.tsm").to_vec()) == expected);
 }
 
 #[test]
