@@ -89,10 +89,11 @@ impl Drop for Server {
     }
 }
 
-/// Returns the path of a build artifact, which is one directory above the test executable.
+/// Returns the path of a build artifact in the profile's directory, such as `target/debug`.
 fn artifact_path(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join(name)
+    // Cargo does not promise how deep in that directory it puts a test.
+    test.ancestors().find(|dir| dir.join("examples").is_dir()).unwrap().join(name)
 }
 
 /// Runs an example and returns its standard output.
