@@ -71,6 +71,47 @@ fn quarantined(world: &World, index: usize) -> Vec<String> {
 }
 
 #[test]
+fn corrupt_replica_that_lacks_the_rows_of_another_corrupt_one_is_repaired() {
+    for is_reversed in [false, true] {
+        simulate_cluster(async move |world| {
+            let mut owners = start(&world).await;
+            owners.rotate_left(is_reversed.into());
+            let [first, second] = owners;
+            write(&world, first, "shared", VALUES / 4).await;
+            sleep(&world, 60).await;
+            corrupt(&world, second);
+            write(&world, first, "v", VALUES).await;
+            sleep(&world, 60).await;
+            corrupt(&world, first);
+            let count = recover(&world, &owners).await;
+            assert!((VALUES / 2..VALUES).contains(&count), "{count} values are left");
+        });
+    }
+}
+
+#[test]
+fn corrupt_replica_that_lacks_the_rows_of_two_corrupt_ones_is_repaired() {
+    for behind in 0..NODES {
+        simulate_cluster(async move |world| {
+            for index in 0..NODES {
+                world.start(index, 1).await.expect("failed to start the node");
+            }
+            let created = node(&world, 0).query(0, "CREATE DATABASE db WITH REPLICATION 3").await;
+            created.expect("failed to create it");
+            let others = [1, 2].map(|offset| (behind + offset) % NODES);
+            write(&world, others[1], "shared", VALUES / 4).await;
+            sleep(&world, 15).await;
+            corrupt(&world, behind);
+            write(&world, others[1], "v", VALUES).await;
+            sleep(&world, 15).await;
+            others.into_iter().for_each(|index| corrupt(&world, index));
+            let count = recover(&world, &[behind, others[0], others[1]]).await;
+            assert!((VALUES / 2..VALUES).contains(&count), "{count} values are left");
+        });
+    }
+}
+
+#[test]
 fn intact_blocks_of_a_corrupt_file_reach_the_replica_that_was_down() {
     simulate_cluster(async |world| {
         let [first, second] = start(&world).await;

@@ -321,8 +321,12 @@ impl TrackedReplica {
             return Some(repair);
         }
         let can_replace = |peer: &Owner<'_>| corruption.is_some_and(|found| found.can_rebuild_from(peer));
+        let can_mend = |peer: &Owner<'_>| {
+            corruption.is_some_and(|found| found.should_merge_with(local, peer))
+                && !owners.iter().any(can_replace)
+        };
         let peers = owners.iter().filter(|owner| owner.node != local.node && owner.is_available());
-        let repairs = peers.filter_map(|peer| {
+        let repairs = peers.clone().filter_map(|peer| {
             let backlog = self.backlogs.get(&peer.node);
             let has_waited = |wait_ns| {
                 backlog.is_some_and(|backlog| step.now_ns >= backlog.snapshot.requested_ns + wait_ns)
@@ -355,12 +359,13 @@ impl TrackedReplica {
                     && corruption.is_none_or(|found| found.should_merge_with(local, peer));
                 should_merge.then_some(Repair::Merge(peer.node))
             } else {
-                let should_merge =
-                    corruption?.should_merge_with(local, peer) && !owners.iter().any(can_replace);
-                should_merge.then_some(Repair::Merge(peer.node))
+                (!peer.state.is_corrupt && can_mend(peer)).then_some(Repair::Merge(peer.node))
             }
         });
-        self.rotate(repairs.collect())
+        // Any other repair from a corrupt peer may fail until the peer is repaired, which may wait for this
+        // replica. So a merge with it always gets its turn.
+        let merges = peers.filter(|peer| peer.state.is_corrupt && can_mend(peer));
+        self.rotate(repairs.chain(merges.map(|peer| Repair::Merge(peer.node))).collect())
     }
 
     /// A joining replica first gets a copy. It may serve once it also has what the other owners accepted
