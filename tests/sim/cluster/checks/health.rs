@@ -67,8 +67,9 @@ fn lasting_faults(
     lasting.map(|episode| (episode.fault, episode.nodes.clone())).collect()
 }
 
+/// Only the numbered directories are WALs. Writes do not depend on the node's label beside them.
 fn refuses_writes(run: &Run, node: usize) -> bool {
-    run.world.disk(node).refuses_writes("wal/")
+    (0..10).any(|digit| run.world.disk(node).refuses_writes(&format!("wal/{digit}")))
 }
 
 /// Returns whether a list gives one of `nodes` as a cause, or says that it comes from an outdated view.
