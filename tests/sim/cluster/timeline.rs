@@ -90,6 +90,14 @@ impl Timeline {
         })
     }
 
+    /// Returns whether `node` was restarted in isolation, or while another fault may have hidden its peers.
+    pub fn may_have_started_alone(&self, node: usize) -> bool {
+        self.episodes.iter().filter(|episode| episode.nodes.contains(&node)).any(|episode| {
+            episode.fault == Fault::RestartIsolated
+                || self.during(&(episode.start_ns..=episode.end_ns)).count() > 1
+        })
+    }
+
     /// Returns the start of an outage of `node` that lasted throughout `window`.
     pub fn down_since(&self, node: usize, window: &Window) -> Option<u64> {
         let lasted = |outage: &&Outage| outage.start_ns <= *window.start() && outage.end_ns > *window.end();

@@ -37,15 +37,19 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
         // A node suspects its clock if the others have rebooted with another one, or so often that it has
         // missed a generation of theirs and cannot tell. One reboot suffices for that if a new node has
         // started a generation of its own, or if this node has rebooted before a third one saw theirs.
+        // It also does if it has rebooted out of their reach, with a changed clock or for a second time.
         LossCause::WrongClock => {
             let (own, others): (Vec<_>, Vec<_>) =
                 (0..run.world.shape.nodes).partition(|it| audit.indexes.get(&report.node) == Some(it));
             // A node that has left was switched off for good.
             let has_left = |node| !run.nodes_in_service.borrow().contains(&node);
             let reboots = |node| run.world.power_losses(node).saturating_sub(has_left(node).into());
-            let has_ended_unseen = others.len() > 1 && own.into_iter().any(|node| reboots(node) > 0);
+            let own_reboots: u64 = own.iter().copied().map(reboots).sum();
+            let has_ended_unseen = others.len() > 1 && own_reboots > 0;
             let may_differ = has_clock_step || run.world.has_joined_without_clock.get() || has_ended_unseen;
+            let may_have_been_alone = own.iter().any(|it| run.timeline.borrow().may_have_started_alone(*it));
             others.into_iter().map(reboots).sum::<u64>() > u64::from(!may_differ)
+                || may_have_been_alone && own_reboots > u64::from(!has_clock_step)
         }
         LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
