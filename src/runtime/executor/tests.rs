@@ -248,18 +248,15 @@ fn core_starts_on_a_cpu_that_is_busy_with_other_threads() {
     }
     let (started, all_started) = flume::unbounded();
     for _ in 0..500 {
-        for core in 0..20 {
+        let start = |core| {
             let started = started.clone();
-            start_core(
-                Io::Ring(Features::Deferred),
-                core,
-                Some(0),
-                1,
-                move |_| async move { started.send(()) },
-            )
-            .unwrap();
-        }
+            let main = move |_| async move { started.send(()) };
+            start_core(Io::Ring(Features::Deferred), core, Some(0), 1, main).unwrap()
+        };
+        let cores = Vec::from_iter((0..20).map(start));
         assert!((0..20).all(|_| all_started.recv_timeout(TIMEOUT).is_ok()), "a core failed to start");
+        // Detaching a thread while it exits can crash in glibc (its bug 19951).
+        cores.into_iter().for_each(|core| core.join().unwrap().unwrap());
     }
     drop(running);
 }
