@@ -261,6 +261,27 @@ fn returning_shard_does_not_replay_deleted_rows() {
 }
 
 #[test]
+fn shard_that_has_moved_away_does_not_return_at_a_startup_without_a_majority() {
+    simulate_cluster(async |world| {
+        let test = Scenario::start(world, 1).await;
+        let (first, second, third) = test.roles();
+        let start = async |node| test.world.start(node, CORES).await.expect("failed to start the node");
+        for (from, to) in [(first, second), (second, third)] {
+            test.write(from, Consistency::All).await;
+            test.start_move(from, to, 0).await;
+            test.wait_until_removed(from, MOVE_SECONDS).await;
+        }
+        test.wait_until("the files are gone", MOVE_SECONDS, || !test.has_files(second)).await;
+        (0..NODES).for_each(|node| test.world.kill(node, true));
+        start(second).await;
+        assert!(!test.has_files(second));
+        zip(start(first), start(third)).await;
+        test.sleep_ms(5_000).await;
+        test.verify().await;
+    });
+}
+
+#[test]
 fn leaving_owner_stays_until_its_last_writes_are_copied() {
     simulate_cluster(async |world| {
         let test = Scenario::start(world, 2).await;

@@ -380,9 +380,9 @@ fn all_nodes_take_the_newer_type_after_a_write_with_an_unconfirmed_one() {
     });
 }
 
-#[test]
-fn metadata_from_before_a_replica_arrived_does_not_discard_its_wal() {
-    simulate_cluster(async |world| {
+/// Restores the paths of a node that match `is_restored` to the time before it got a replica.
+fn check_wal_of_a_later_replica_survives(is_restored: fn(&str) -> bool) {
+    simulate_cluster(async move |world| {
         let start = async |index| world.start(index, 1).await.expect("failed to start the node");
         let run = async |statement| node(&world, 0).query(0, statement).await.expect("the statement failed");
         start(0).await;
@@ -397,11 +397,21 @@ fn metadata_from_before_a_replica_arrived_does_not_discard_its_wal() {
         node(&world, 1).write_with_consistency(Consistency::One, 0, "m v=2i 2").await.expect("write failed");
         world.kill(1, false);
         // Without the hint, the WAL has the only copy.
-        let is_restored = |path: &str| path.starts_with("journal") || path.starts_with("hints");
+        let is_restored = |path: &str| is_restored(path) || path.starts_with("hints");
         world.set_disk(1, world.disk(1).with_paths_from(&snapshot, is_restored));
         start(1).await;
         start(0).await;
         sleep(&world, 30).await;
         assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "2i");
     });
+}
+
+#[test]
+fn metadata_from_before_a_replica_arrived_does_not_discard_its_wal() {
+    check_wal_of_a_later_replica_survives(|path| path.starts_with("journal"));
+}
+
+#[test]
+fn metadata_and_data_from_before_a_replica_arrived_do_not_discard_its_wal() {
+    check_wal_of_a_later_replica_survives(|path| !path.starts_with("wal"));
 }

@@ -68,6 +68,6 @@ pub use rescue::FileIdentity;
 pub use restore::{RestoreOutcome, RestoreRequest};
 pub use state::Store;
 pub use state::removal::FileCleanupProblem;
-pub use sweep::{LiveShards, SweepReport, stored_shards};
+pub use sweep::{LiveShards, SweepReport};
 pub use union::upload_id;
 pub use verify::VerifyCursor;

@@ -53,25 +53,6 @@ impl SweepReport {
     }
 }
 
-/// Returns the shards that have a directory in one of the groups that match `is_wanted`.
-pub async fn stored_shards<D: Disk>(
-    disk: &D,
-    is_wanted: impl Fn(ShardGroupId) -> bool,
-) -> Result<Vec<(ShardGroupId, ShardId)>> {
-    let ids = |entries: Vec<DirEntry>| {
-        entries.into_iter().filter(|entry| entry.is_dir).filter_map(|entry| parse_id(&entry.name))
-    };
-    let groups = ids(disk.list("data").await?).map(ShardGroupId).filter(|group| is_wanted(*group));
-    let mut shards = Vec::new();
-    for groups in Vec::from_iter(groups).chunks(CONCURRENT_DIR_READS) {
-        let listing = groups.iter().map(async |group| disk.list(&format!("data/{}", group.0)).await);
-        for (group, entries) in groups.iter().zip(join_all(listing.collect()).await) {
-            shards.extend(ids(entries?).map(|shard| (*group, ShardId(shard))));
-        }
-    }
-    Ok(shards)
-}
-
 impl<D: Disk> Store<D> {
     /// Removes the remains of dropped shards in the groups for which this core is the field type authority.
     /// Call this only before the first write.

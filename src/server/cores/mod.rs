@@ -11,6 +11,7 @@
 //!   yield point. Mutating requests always run to completion.
 
 mod admission;
+pub(crate) mod arrivals;
 mod availability;
 mod calls;
 mod cancellation;

@@ -56,6 +56,8 @@ pub enum CoreRequest {
     EvictTypes(ShardGroupId),
     /// Records the timestamp of an applied delete that freed field types. Core 0 only.
     SaveTypeReset(u64),
+    /// Records the metadata index at which this node has received a replica.
+    SaveArrival(u64),
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
@@ -384,6 +386,7 @@ impl CoreRequest {
             | Self::ReplaceTypes(..)
             | Self::EvictTypes(_)
             | Self::SaveTypeReset(_)
+            | Self::SaveArrival(_)
             | Self::ForgetMeasurement { .. }
             | Self::GrantSchemaLease { .. }
             | Self::RevokeSchemaLeases

@@ -203,17 +203,8 @@ pub(crate) async fn open<D: Disk>(
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
     let mut kept = retained.clone();
-    if !is_current {
-        // The node may have received replicas since. Each copy creates a directory, which a move removes.
-        let has_foreign_shards = |id| {
-            let group = cluster_meta.live_group(id);
-            group.is_some_and(|group| group.shards.iter().any(|shard| !shard.has_replica_on(node)))
-        };
-        let stored = tidemark_engine::store::stored_shards(&disk, has_foreign_shards).await?;
-        let is_live = |(group, shard): &(ShardGroupId, ShardId)| {
-            cluster_meta.live_group(*group).is_some_and(|group| group.shard(*shard).is_some())
-        };
-        kept.extend(stored.into_iter().filter(is_live));
+    if !is_current && super::arrivals::has_any_since(&disk, cluster_meta.index).await? {
+        kept.extend(cluster_meta.live_shards().map(|(group, shard)| (group.id, shard.id)));
     }
     let mut options = store_options(&cores, &cluster_meta, store_setup, kept);
     let is_last_node = cluster_meta.nodes.len() < 2

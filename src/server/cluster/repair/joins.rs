@@ -13,7 +13,7 @@ use tidemark_runtime::{PlainError, Priority};
 use super::move_rate::{MoveRate, Rank};
 use super::transfer;
 use crate::cluster::Nodes;
-use crate::cores::Cores;
+use crate::cores::{CoreRequest, Cores};
 
 /// Enough concurrent copies to hide the round trips and disk syncs of small shards. Each holds two chunks in
 /// memory. Historical shards leave room for those that are being written.
@@ -119,7 +119,11 @@ impl Joins {
                 }
                 Ok(())
             };
-            let result = propose.await;
+            let index = shards.iter().map(|(_, _, epoch)| *epoch).max().unwrap_or(0);
+            let result = match joins.cores.execute(0, CoreRequest::SaveArrival(index)).await {
+                Ok(()) => propose.await.map_err(PlainError::new),
+                Err(error) => Err(PlainError::new(error)),
+            };
             if let Err(error) = &result {
                 tracing::warn!(shards = shards.len(), %error, "failed to record finished copies; will retry");
             }

@@ -33,7 +33,7 @@ use crate::cores::handle::RequestHandler;
 use crate::cores::placement::type_authority_core;
 use crate::cores::scans::{next_batch, send_batch};
 use crate::cores::{
-    CoreHealth, CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets,
+    CoreHealth, CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, arrivals, type_resets,
 };
 
 /// How long a request for an unknown object may wait for the leader's metadata.
@@ -179,6 +179,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::SaveTypeReset(timestamp) => {
                 CoreReply::Done(type_resets::save(&self.cores, &self.disk, timestamp).await)
             }
+            CoreRequest::SaveArrival(index) => CoreReply::Done(arrivals::save(&self.disk, index).await),
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(Box::pin(self.drop_shards(shards)).await),
             CoreRequest::UnremovedShards => CoreReply::UnremovedShards(self.store.unremoved_shards()),

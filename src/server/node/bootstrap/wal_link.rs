@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 use tidemark_runtime::{ErrorContext, PlainError};
 
+use crate::cores::arrivals;
+
 /// The stamp's file name in the data directory, and in the WAL directory.
 const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
@@ -79,11 +81,12 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Plai
 }
 
 /// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label, which the
-/// server creates again in the new directory.
+/// server creates again in the new directory, and the record of [`arrivals`].
 fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().as_bytes().starts_with(LABEL_PREFIX.as_bytes()) {
+        let name = entry.file_name();
+        if [LABEL_PREFIX, arrivals::PREFIX].iter().any(|it| name.as_bytes().starts_with(it.as_bytes())) {
             fs::read_dir(entry.path())?.try_for_each(|mark| fs::remove_dir(mark?.path()))?;
             fs::remove_dir(entry.path())?;
         }
@@ -190,7 +193,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let link = path("wal");
-        for name in ["old/0", "new", "wal/0", "wal/tidemark-node-01"] {
+        for name in ["old/0", "new", "wal/0", "wal/tidemark-node-01", "wal/tidemark-arrival-7"] {
             fs::create_dir_all(path(name)).unwrap();
         }
         // Move the WAL from the data directory to another disk.
