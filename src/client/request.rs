@@ -141,7 +141,7 @@ impl Target {
         let url = format!("/{path}?{}", encode_parameters(parameters));
         let request = Request::builder().method(method).uri(url);
         match &self.authorization {
-            Some(authorization) => request.header("Authorization", authorization),
+            Some(authorization) => request.header("Authorization", authorization.as_bytes()),
             None => request,
         }
     }

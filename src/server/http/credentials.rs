@@ -101,7 +101,7 @@ mod tests {
 
     fn check(header: &str, expected: RequestCredentials<'_>) {
         let mut headers = HeaderMap::new();
-        headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
+        headers.insert(AUTHORIZATION, HeaderValue::from_bytes(header.as_bytes()).unwrap());
         assert_eq!(from_header(&headers), expected, "{header}");
     }
 

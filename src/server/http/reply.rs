@@ -74,7 +74,7 @@ pub(crate) fn error_with_body(
     let mut reply = with_body(error.status, content_type, body);
     let headers = reply.headers_mut();
     if error.status == 401 {
-        if let Ok(value) = HeaderValue::from_str(&format!("Basic realm=\"{realm}\"")) {
+        if let Ok(value) = HeaderValue::from_bytes(format!("Basic realm=\"{realm}\"").as_bytes()) {
             headers.insert(header::WWW_AUTHENTICATE, value);
         }
     } else {

@@ -185,7 +185,7 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
         return Err(reply::text_error(404, not_found_text(path)));
     }
     let mut response = reply::text_error(405, "Method Not Allowed\n");
-    if let Ok(value) = HeaderValue::from_str(&allowed.join(", ")) {
+    if let Ok(value) = HeaderValue::from_bytes(allowed.join(", ").as_bytes()) {
         response.headers_mut().insert(header::ALLOW, value);
     }
     Err(response)

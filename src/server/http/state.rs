@@ -61,7 +61,7 @@ impl Http {
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-            Some((name, HeaderValue::from_str(value).ok()?))
+            Some((name, HeaderValue::from_bytes(value.as_bytes()).ok()?))
         });
         Self {
             extra_headers: extra_headers.collect(),

@@ -42,6 +42,14 @@ fn node_with_users(extra_config: &str) -> Node {
 }
 
 #[test]
+fn realm_and_configured_headers_need_not_be_ascii() {
+    let node = node_with_users("realm = \"Météo\"\n[http.headers]\nX-Site = \"Zürich\"\n");
+    let reply = query(&node.client(), "", &[], "SHOW DATABASES");
+    assert_eq!(reply.header("www-authenticate"), Some("Basic realm=\"Météo\""));
+    assert_eq!(reply.header("x-site"), Some("Zürich"));
+}
+
+#[test]
 fn first_statement_must_create_an_admin() {
     let node = Node::start("auth-enabled = true\n");
     let client = node.client();

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     fn headers(list: &[(header::HeaderName, &str)]) -> HeaderMap {
-        list.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect()
+        list.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()
     }
 
     #[test]

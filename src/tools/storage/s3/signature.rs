@@ -66,6 +66,6 @@ pub(super) fn sign(
         format!("AWS4-HMAC-SHA256 Credential={key_id}/{scope}, SignedHeaders={names}, Signature={signature}");
     let separator = if query.is_empty() { "" } else { "?" };
     let url = format!("{}://{host}{path}{separator}{query}", endpoint.scheme);
-    let head = Builder::new().method(method).uri(url).header("authorization", authorization);
-    headers.into_iter().fold(head, |head, (name, value)| head.header(name, value))
+    let head = Builder::new().method(method).uri(url).header("authorization", authorization.into_bytes());
+    headers.into_iter().fold(head, |head, (name, value)| head.header(name, value.into_bytes()))
 }
