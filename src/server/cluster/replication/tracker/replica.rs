@@ -321,7 +321,7 @@ impl TrackedReplica {
             return Some(repair);
         }
         let can_replace = |peer: &Owner<'_>| corruption.is_some_and(|found| found.can_rebuild_from(peer));
-        let can_mend = |peer: &Owner<'_>| {
+        let is_merge_due = |peer: &Owner<'_>| {
             corruption.is_some_and(|found| found.should_merge_with(local, peer))
                 && !owners.iter().any(can_replace)
         };
@@ -359,12 +359,12 @@ impl TrackedReplica {
                     && corruption.is_none_or(|found| found.should_merge_with(local, peer));
                 should_merge.then_some(Repair::Merge(peer.node))
             } else {
-                (!peer.state.is_corrupt && can_mend(peer)).then_some(Repair::Merge(peer.node))
+                (!peer.state.is_corrupt && is_merge_due(peer)).then_some(Repair::Merge(peer.node))
             }
         });
         // Any other repair from a corrupt peer may fail until the peer is repaired, which may wait for this
         // replica. So a merge with it always gets its turn.
-        let merges = peers.filter(|peer| peer.state.is_corrupt && can_mend(peer));
+        let merges = peers.filter(|peer| peer.state.is_corrupt && is_merge_due(peer));
         self.rotate(repairs.chain(merges.map(|peer| Repair::Merge(peer.node))).collect())
     }
 
