@@ -44,6 +44,8 @@ pub struct Run {
     pub nodes_in_service: RefCell<BTreeSet<usize>>,
     /// The lowest number of replicas that the scenario or an operation has asked for.
     pub fewest_replicas: Cell<usize>,
+    /// Requests to pause rebalancing that got no answer. Each may still take effect, at any time.
+    pub unanswered_pauses: Cell<usize>,
     pub history: RefCell<History>,
     pub timeline: RefCell<Timeline>,
     pub audit: RefCell<Audit>,
@@ -81,6 +83,7 @@ impl Run {
             world,
             nodes_in_service: RefCell::new((0..scenario.nodes).collect()),
             fewest_replicas: Cell::new(scenario.replicas),
+            unanswered_pauses: Cell::new(0),
             scenario,
             history: RefCell::default(),
             timeline: RefCell::default(),

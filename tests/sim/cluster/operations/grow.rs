@@ -92,11 +92,23 @@ impl Run {
         self.set_paused(false, random).await
     }
 
+    /// Resumes rebalancing again if a pause without an answer has taken effect after the resumption.
+    pub(super) async fn undo_late_pause(&self, random: &mut Random) -> Verdict {
+        if self.unanswered_pauses.get() > 0 && self.meta().topology.is_rebalancing_paused {
+            self.unanswered_pauses.update(|count| count - 1);
+            self.set_paused(false, random).await?;
+        }
+        Ok(())
+    }
+
     async fn set_paused(&self, is_paused: bool, random: &mut Random) -> Verdict {
         self.retry(async || {
             let running = self.connect_operator(random)?.running;
             let proposal = running.node.cores().propose(Command::PauseRebalancing { is_paused });
-            self.world.send_request(&running, async { proposal.await.map_err(|it| it.to_string()) }).await
+            let proposal = async { proposal.await.map_err(|it| it.to_string()) };
+            let result = self.world.send_request(&running, proposal).await;
+            self.unanswered_pauses.update(|count| count + usize::from(is_paused && result.is_err()));
+            result
         })
         .await?;
         self.trace(|| format!("rebalancing is paused: {is_paused}"));

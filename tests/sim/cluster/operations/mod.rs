@@ -158,6 +158,7 @@ impl Run {
 
     async fn wait_until_settled(&self, random: &mut Random) -> Verdict {
         self.retry(async || {
+            self.undo_late_pause(random).await?;
             placement::check_metadata(self)?;
             let status = self.command(random, async |it| it.status().await).await?;
             placement::check_status(&self.meta(), &status)
