@@ -282,6 +282,38 @@ fn shard_that_has_moved_away_does_not_return_at_a_startup_without_a_majority() {
 }
 
 #[test]
+fn restored_metadata_does_not_delete_a_replica_that_has_left_and_returned() {
+    for slot in 0..CORES as u64 {
+        simulate_cluster(async move |world| {
+            let test = Scenario::start(world, 1).await;
+            let (first, second, _) = test.roles();
+            let snapshot = test.world.disk(first).durable_copy();
+            test.start_move(first, second, 0).await;
+            test.wait_until_removed(first, MOVE_SECONDS).await;
+            // These put the departure and the return into different Raft messages.
+            for index in 0..20 {
+                let destination = format!("udp://localhost:9/{}", "x".repeat(10_000));
+                let create =
+                    format!("CREATE SUBSCRIPTION s ON other.autogen DESTINATIONS ALL '{destination}{index}'");
+                let statements = format!("CREATE DATABASE other; {create}; DROP DATABASE other");
+                cells(&test.node(second), &statements).await;
+            }
+            test.start_move(second, first, slot).await;
+            test.wait_until_removed(second, MOVE_SECONDS).await;
+            test.write(first, Consistency::All).await;
+            test.world.kill(first, false);
+            let disk = test.world.disk(first).with_paths_from(&snapshot, |path| path.starts_with("journal"));
+            test.world.set_disk(first, disk);
+            test.world.narrow(first, 1_000_000, Duration::from_millis(20));
+            let isolation = test.world.isolate(first, Duration::from_secs(8));
+            zip(isolation, test.world.start(first, CORES)).await.1.expect("failed to start the node");
+            test.sleep_ms(20_000).await;
+            assert_eq!(cells(&test.node(second), "SELECT count(v) FROM m").await, "2i");
+        });
+    }
+}
+
+#[test]
 fn leaving_owner_stays_until_its_last_writes_are_copied() {
     simulate_cluster(async |world| {
         let test = Scenario::start(world, 2).await;

@@ -6,8 +6,8 @@ use futures_lite::future::zip;
 use tidemark::write::Consistency;
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_meta::LossCause;
 use tidemark_meta::codec::{decode_meta, encode_meta};
+use tidemark_meta::{Command, LossCause, OwnerChange, OwnerState, ShardOwner};
 
 use crate::anti_entropy::{owners, sleep};
 use crate::cluster::{World, with_large_stack};
@@ -399,8 +399,11 @@ fn check_wal_of_a_later_replica_survives(is_restored: fn(&str) -> bool) {
         // Without the hint, the WAL has the only copy.
         let is_restored = |path: &str| is_restored(path) || path.starts_with("hints");
         world.set_disk(1, world.disk(1).with_paths_from(&snapshot, is_restored));
-        start(1).await;
-        start(0).await;
+        zip(start(1), async {
+            sleep(&world, 10).await;
+            start(0).await;
+        })
+        .await;
         sleep(&world, 30).await;
         assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "2i");
     });
@@ -414,4 +417,48 @@ fn metadata_from_before_a_replica_arrived_does_not_discard_its_wal() {
 #[test]
 fn metadata_and_data_from_before_a_replica_arrived_do_not_discard_its_wal() {
     check_wal_of_a_later_replica_survives(|path| !path.starts_with("wal"));
+}
+
+#[test]
+fn restored_only_voter_keeps_a_later_replica_while_its_peer_is_down() {
+    simulate_cluster(async |world| {
+        let start = async |index| world.start(index, 1).await.expect("failed to start the node");
+        start(0).await;
+        start(1).await;
+        let (voter, cores) = (node(&world, 0), node(&world, 0).cores().clone());
+        sleep(&world, 6).await;
+        cores.propose(Command::PauseRebalancing { is_paused: true }).await.expect("the proposal failed");
+        cells(&voter, "CREATE DATABASE db WITH REPLICATION 1").await;
+        assert!(accepts(&voter, 0, "m v=1i 1").await);
+        let move_all_shards_to = async |node| {
+            // The planner cancels the moves if it is not resting.
+            for _ in 0..5 {
+                let meta = cores.view().current();
+                let moving = meta.live_shards().filter(|(_, shard)| !shard.has_replica_on(node));
+                let changes = Vec::from_iter(moving.map(|(group, shard)| {
+                    let leaving = ShardOwner { state: OwnerState::Leaving, ..shard.owners[0] };
+                    let owners = vec![leaving, ShardOwner { node, slot: 0, state: OwnerState::Joining }];
+                    OwnerChange { group: group.id, before: shard.clone(), owners }
+                }));
+                if changes.is_empty() {
+                    return;
+                }
+                cores.propose(Command::ChangeOwners { changes }).await.expect("the proposal failed");
+                sleep(&world, 7).await;
+            }
+            panic!("the shards did not move to node {node:?}");
+        };
+        move_all_shards_to(NodeId(2)).await;
+        let snapshot = world.disk(0).durable_copy();
+        move_all_shards_to(NodeId(1)).await;
+        (0..2).for_each(|index| world.kill(index, false));
+        world.set_disk(0, world.disk(0).with_paths_from(&snapshot, |path| path.starts_with("journal")));
+        zip(start(0), async {
+            sleep(&world, 10).await;
+            start(1).await;
+        })
+        .await;
+        sleep(&world, 30).await;
+        assert_eq!(cells(&node(&world, 1), "SELECT count(v) FROM m").await, "1i");
+    });
 }

@@ -202,11 +202,7 @@ pub(crate) async fn open<D: Disk>(
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
-    let mut kept = retained.clone();
-    if !is_current && super::arrivals::has_any_since(&disk, cluster_meta.index).await? {
-        kept.extend(cluster_meta.live_shards().map(|(group, shard)| (group.id, shard.id)));
-    }
-    let mut options = store_options(&cores, &cluster_meta, store_setup, kept);
+    let mut options = store_options(&cores, &cluster_meta, store_setup, retained.clone());
     let is_last_node = cluster_meta.nodes.len() < 2
         && disk.list("").await?.iter().any(|entry| entry.name == VERSIONS_MARKER);
     cores.set_needs_versions(is_last_node || cluster_meta.nodes.len() > 1);

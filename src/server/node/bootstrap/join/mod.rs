@@ -35,7 +35,7 @@ use self::seeds::{Admission, Seeds};
 use super::identity::Identity;
 use crate::cluster::Nodes;
 use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
-use crate::cores::{losses, start};
+use crate::cores::{arrivals, losses, start};
 
 /// Time limit for joining without progress. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -183,8 +183,8 @@ impl<D: Disk> Startup<'_, D> {
         let is_member = matches!(action, Action::ResumeMember | Action::ReadmitWithoutData);
         if is_member && peers.is_some() {
             meta.restrict_elections(Some(Vec::new()));
-            if self.found.is_meta_outdated {
-                meta.report_rollback(member).await;
+            if self.found.is_meta_outdated || self.found.has_later_replica {
+                self.report_restored_copy(member).await?;
             }
             meta.set_starting(true);
         }
@@ -200,11 +200,7 @@ impl<D: Disk> Startup<'_, D> {
             }
             if is_member {
                 if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
-                    // Unless the data directory is known to be newer, it was restored too.
-                    if !self.found.is_meta_outdated {
-                        losses::record(self.disk, LossCause::RolledBack).await.map_err(PlainError::new)?;
-                    }
-                    meta.report_rollback(member).await;
+                    self.report_restored_copy(member).await?;
                 }
                 meta.set_starting(action == Action::ResumeMember);
             }
@@ -251,7 +247,8 @@ impl<D: Disk> Startup<'_, D> {
         self.complete_directories(action, identity).await?;
         let mut read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         if let Some(registrar) = registrar.filter(|_| meta.rollbacks() > 0 || is_member && is_unlisted) {
-            // The metadata was rolled back, so it may have users and databases that were dropped long ago.
+            // The metadata was rolled back, so it may have users and databases that were dropped long ago. It
+            // may also place this node's replicas elsewhere, now or while it catches up, which deletes them.
             wait_until_registered(self.runtime, &registrar, meta, &waiting_for).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
@@ -259,8 +256,19 @@ impl<D: Disk> Startup<'_, D> {
             // A kept node has only now received the recovered metadata.
             self.enter_recovered_cluster().await?;
         }
+        arrivals::forget_after(self.disk, meta.current().index).await.map_err(PlainError::new)?;
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
         Ok(Progress::Started { node: identity.node, is_current })
+    }
+
+    /// Stops acting as `member`, because the meta directory is an older copy.
+    async fn report_restored_copy(&self, member: u64) -> Result<()> {
+        // Unless the data directory is known to be newer, it was restored too.
+        if !self.found.is_meta_outdated {
+            losses::record(self.disk, LossCause::RolledBack).await.map_err(PlainError::new)?;
+        }
+        self.meta.report_rollback(member).await;
+        Ok(())
     }
 
     /// Bootstraps a cluster and waits for the peers to join it. Returns this node's ID and whether its

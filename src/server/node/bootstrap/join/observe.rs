@@ -13,6 +13,7 @@ use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
 use super::lineage::Lineage;
+use crate::cores::arrivals;
 use crate::node::bootstrap::identity::Identity;
 use crate::node::bootstrap::wal_link::LABEL_PREFIX;
 
@@ -36,6 +37,8 @@ pub(super) struct Observation {
     pub is_wal_mismatched: bool,
     /// Whether the meta directory is older than the data directory.
     pub is_meta_outdated: bool,
+    /// Whether the node has received a replica since the time of its meta directory.
+    pub has_later_replica: bool,
 }
 
 pub(super) async fn directories<D: Disk>(
@@ -96,6 +99,9 @@ pub(super) async fn directories<D: Disk>(
         lineage,
         accepts_data_loss,
         is_meta_outdated,
+        has_later_replica: has_data
+            && owner.is_some()
+            && arrivals::has_any_since(disk, metadata.index).await?,
     })
 }
 
