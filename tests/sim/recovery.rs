@@ -7,8 +7,8 @@ use tidemark::write::Consistency::{self, All, One};
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_meta::LossCause;
 use tidemark_meta::store::recover::RecoveryPlan;
+use tidemark_meta::{LossCause, ShardInfo};
 use tidemark_model::TimeRange;
 use tidemark_query::result::Cell;
 
@@ -372,4 +372,63 @@ fn hints_that_become_corrupt_while_queued_are_reported() {
             assert_eq!(has_loss(&world, 0, LossCause::DroppedHints), is_corrupt);
         });
     }
+}
+
+/// Starts two nodes and copies their disks. Each then receives the other's shards, and all shards get rows
+/// at `times`. Kills the nodes, and returns the copies and the directories of the first node's new shards.
+async fn replicate_after_a_snapshot(world: &World, times: &[i64]) -> ([SimDisk; 2], Vec<String>) {
+    start_cluster(world, 2, 1).await;
+    let snapshots = [0, 1].map(|index| world.disk(index).durable_copy());
+    let former = node(world, 0).cores().view().current();
+    let is_new = |shard: &&ShardInfo| former.shards_on(NodeId(1)).all(|(_, old, _)| old.id != shard.id);
+    execute(world, 0, "ALTER RETENTION POLICY autogen ON db REPLICATION 2").await;
+    sleep(world, 30).await;
+    let mut directories = Vec::new();
+    for time in times {
+        write(world, 0, All, 2, *time).await;
+        let meta = node(world, 0).cores().view().current();
+        let group = meta.retention_policy("db", "").and_then(|it| it.group_at(*time)).expect("no group");
+        directories.extend(
+            group.shards.iter().filter(is_new).map(|shard| format!("data/{}/{}/", group.id, shard.id)),
+        );
+    }
+    assert!(directories.len() >= times.len());
+    kill(world, &[0, 1]);
+    (snapshots, directories)
+}
+
+#[test]
+fn recovery_with_restored_metadata_keeps_the_wal_rows_of_later_replicas() {
+    simulate_cluster(async |world| {
+        let ([snapshot, _], directories) = replicate_after_a_snapshot(&world, &[1, 9 * WEEK]).await;
+        world.set_disk(0, world.disk(0).with_paths_from(&snapshot, |path| !path.starts_with("wal")));
+        recover(&world, 0, &[]).await;
+        for _ in 0..2 {
+            start(&world, &[0]).await;
+            kill(&world, &[0]);
+        }
+        for directory in &directories {
+            assert!(has_tsm_file(&world, 0, directory), "{directory} is empty");
+        }
+    });
+}
+
+#[test]
+fn later_replicas_are_kept_if_the_metadata_of_all_nodes_is_restored() {
+    simulate_cluster(async |world| {
+        let (snapshots, directories) = replicate_after_a_snapshot(&world, &[1]).await;
+        for (index, snapshot) in snapshots.iter().enumerate() {
+            let disk = world.disk(index).with_paths_from(snapshot, |path| path.starts_with("journal"));
+            world.set_disk(index, disk);
+        }
+        for _ in 0..2 {
+            zip(start(&world, &[0]), start(&world, &[1])).await;
+            sleep(&world, 5).await;
+            assert!(has_loss(&world, 0, LossCause::RolledBack));
+            kill(&world, &[0, 1]);
+        }
+        for directory in &directories {
+            assert!(has_tsm_file(&world, 0, directory), "{directory} is empty");
+        }
+    });
 }

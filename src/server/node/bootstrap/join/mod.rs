@@ -256,6 +256,12 @@ impl<D: Disk> Startup<'_, D> {
             // A kept node has only now received the recovered metadata.
             self.enter_recovered_cluster().await?;
         }
+        if self.found.has_later_replica {
+            let current = meta.current();
+            retained::keep_forgotten_replicas(self.disk, &current, identity.node)
+                .await
+                .map_err(PlainError::new)?;
+        }
         arrivals::forget_after(self.disk, meta.current().index).await.map_err(PlainError::new)?;
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
         Ok(Progress::Started { node: identity.node, is_current })

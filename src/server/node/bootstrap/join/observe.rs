@@ -155,7 +155,7 @@ fn is_numbered(entry: &DirEntry) -> bool {
 }
 
 /// Returns whether the entry is named after a core, unlike a copy that is named after a date, for example.
-fn is_wal(entry: &DirEntry) -> bool {
+pub(super) fn is_wal(entry: &DirEntry) -> bool {
     is_numbered(entry) && entry.name.parse::<u16>().is_ok()
 }
 

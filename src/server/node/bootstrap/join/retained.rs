@@ -1,22 +1,24 @@
-//! Moves a data directory into a recovered cluster, and protects the replicas that it leaves behind.
+//! Protects the replicas that a cluster has forgotten, and moves a data directory into a recovered cluster.
 //!
-//! The recovered metadata may not list a local replica, because the survivor never saw it created or moved.
-//! That is no evidence of a drop, and the replica may be the only one. Such shards are *retained*: startup
-//! neither removes their files nor discards their WAL entries.
+//! After a recovery, or a rollback of all voters, the metadata may not list a local replica because it never
+//! saw it created or moved. That is no evidence of a drop, and the replica may be the only one. Such shards
+//! are *retained*: startup neither removes their files nor discards their WAL entries.
 
 use std::collections::BTreeSet;
 
 use tidemark_engine::data::binary::{self, Malformed};
-use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause};
 
-use crate::cores::losses;
+use super::observe::is_wal;
+use crate::cores::{arrivals, losses};
 use crate::node::bootstrap::identity::Identity;
 
 /// Holds a journal in which each record is a list of shards. Does not exist if there are none.
@@ -52,19 +54,12 @@ pub(super) async fn enter_recovered_cluster<D: Disk>(
     // A shard whose rows are all in the WAL has no directory.
     let mut shards = shard_directories(disk).await?;
     shards.extend(former.shards_on(identity.node).map(|(group, shard, _)| (group.id, shard.id)));
-    for (group, shard, _) in meta.shards_on(identity.node) {
-        shards.remove(&(group.id, shard.id));
-    }
-    if !shards.is_empty() {
-        tracing::warn!(
-            shards = shards.len(),
-            "the recovered cluster does not list some of this node's replicas; their files are kept"
-        );
-        let options = JournalOptions::without_preallocation();
-        let (journal, _) = Journal::open(disk.clone(), DIR, options, |_, _| Ok(())).await?;
-        journal.append(&binary::encode(&Vec::from_iter(shards))).await?;
-        journal.close().await?;
-    }
+    // The former metadata may itself be a restored copy.
+    let has_later_replica = arrivals::has_any_since(disk, former.index).await?;
+    let is_forgotten =
+        |shard: &Shard| is_unknown(&former, shard) || has_later_replica && is_live(&former, shard);
+    shards.extend(wal_shards(disk).await?.into_iter().filter(is_forgotten));
+    retain_unlisted(disk, meta, identity.node, shards).await?;
     if former.index > recovery.last_entry.1 {
         tracing::warn!("the recovery has undone metadata changes that this node had applied; see SHOW LOSS");
         losses::record(disk, LossCause::RolledBack).await?;
@@ -72,6 +67,77 @@ pub(super) async fn enter_recovered_cluster<D: Disk>(
     // Earlier releases do not create the marker.
     disk.create_dir_all(VERSIONS_MARKER).await?;
     Identity { cluster: meta.cluster_id, ..identity }.save(disk).await
+}
+
+/// Retains the unlisted shards if even the cluster's current metadata is from before this node received a
+/// replica. Call it after catching up from a restored copy.
+pub(super) async fn keep_forgotten_replicas<D: Disk>(
+    disk: &D,
+    meta: &ClusterMeta,
+    node: NodeId,
+) -> Result<()> {
+    // An arrival is an epoch, and epochs only rise. The index says nothing, because registrations raise it.
+    let last_epoch = meta.live_shards().map(|(_, shard)| shard.epoch).max().unwrap_or(0);
+    if arrivals::has_any_since(disk, last_epoch).await? {
+        let mut shards = shard_directories(disk).await?;
+        shards.extend(wal_shards(disk).await?);
+        shards.retain(|shard| is_unknown(meta, shard) || is_live(meta, shard));
+        losses::record(disk, LossCause::RolledBack).await?;
+        retain_unlisted(disk, meta, node, shards).await?;
+    }
+    Ok(())
+}
+
+fn is_unknown(meta: &ClusterMeta, (_, shard): &Shard) -> bool {
+    shard.0 > meta.last_shard_id
+}
+
+fn is_live(meta: &ClusterMeta, (group, shard): &Shard) -> bool {
+    meta.live_group(*group).is_some_and(|group| group.shard(*shard).is_some())
+}
+
+async fn retain_unlisted<D: Disk>(
+    disk: &D,
+    meta: &ClusterMeta,
+    node: NodeId,
+    mut shards: BTreeSet<Shard>,
+) -> Result<()> {
+    for (group, shard, _) in meta.shards_on(node) {
+        shards.remove(&(group.id, shard.id));
+    }
+    if !shards.is_empty() {
+        tracing::warn!(
+            shards = shards.len(),
+            "the cluster's metadata does not list some of this node's replicas; their files are kept"
+        );
+        let options = JournalOptions::without_preallocation();
+        let (journal, _) = Journal::open(disk.clone(), DIR, options, |_, _| Ok(())).await?;
+        journal.append(&binary::encode(&Vec::from_iter(shards))).await?;
+        journal.close().await?;
+    }
+    Ok(())
+}
+
+/// Returns the shards that have rows in any WAL, including shards that were dropped or have moved away.
+async fn wal_shards<D: Disk>(disk: &D) -> Result<BTreeSet<Shard>> {
+    let mut shards = BTreeSet::new();
+    let entries = disk.list("wal").await?;
+    // A link to a WAL is no directory, and neither is an unrelated file with a number for a name.
+    for entry in entries.iter().filter(|entry| is_wal(entry)) {
+        let Ok(id) = entry.name.parse() else { continue };
+        if !entry.is_dir && disk.list(&format!("wal/{id}")).await.is_err() {
+            continue;
+        }
+        let mut replay = WalReplay::open(disk.clone(), id, WalOptions::default()).await?;
+        while let Some(record) = replay.next().await? {
+            for entry in record.entries {
+                if let Entry::Write { shard, group, .. } = entry {
+                    shards.insert((group, shard));
+                }
+            }
+        }
+    }
+    Ok(shards)
 }
 
 async fn shard_directories<D: Disk>(disk: &D) -> Result<BTreeSet<Shard>> {
