@@ -432,3 +432,31 @@ fn later_replicas_are_kept_if_the_metadata_of_all_nodes_is_restored() {
         }
     });
 }
+
+#[test]
+fn restored_last_node_catches_up_from_the_node_that_it_has_decommissioned() {
+    // The removed node exits soon, possibly after it has forwarded a registration.
+    for delay_ms in (0..3_000).step_by(200) {
+        simulate_cluster(async move |world| {
+            start_cluster(&world, 2, 1).await;
+            let snapshot = world.disk(0).durable_copy();
+            node(&world, 0)
+                .cluster_commands(0)
+                .decommission(NodeId(2))
+                .await
+                .expect("failed to decommission");
+            sleep(&world, 60).await;
+            assert_eq!(node(&world, 0).cores().view().current().nodes.len(), 1);
+            kill(&world, &[0, 1]);
+            world.set_disk(0, world.disk(0).with_paths_from(&snapshot, |path| path.starts_with("journal")));
+            zip(start(&world, &[0]), async {
+                world.simulation.runtime().sleep(Duration::from_millis(3_000 + delay_ms)).await;
+                world.start(1, 1).await.expect_err("a removed node started");
+            })
+            .await;
+            kill(&world, &[0]);
+            start(&world, &[0]).await;
+            assert_sum(&world, &[0], 1).await;
+        });
+    }
+}

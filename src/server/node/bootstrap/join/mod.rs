@@ -250,6 +250,9 @@ impl<D: Disk> Startup<'_, D> {
             // The metadata was rolled back, so it may have users and databases that were dropped long ago. It
             // may also place this node's replicas elsewhere, now or while it catches up, which deletes them.
             wait_until_registered(self.runtime, &registrar, meta, &waiting_for).await?;
+            if registrar.is_last_node() {
+                self.register().await.map_err(PlainError::new)?;
+            }
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
         if is_unlisted {
@@ -495,7 +498,8 @@ async fn wait_until_registered<D: Disk>(
         if timeout.is_zero() {
             return Err(format!(
                 "this node needs current metadata from its cluster, but did not receive it within \
-                 {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again"
+                 {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again. If they are gone \
+                 for good, see `tidemarkd cluster recover`"
             )
             .into());
         }

@@ -121,9 +121,17 @@ impl<D: Disk> Registrar<D> {
                 .is_some_and(|info| (info.incarnation, info.member) == expected)
     }
 
-    /// Returns whether the process is registered, or never will be because its meta store has failed.
+    /// Returns whether the node has caught up and is the only member, so that no peer can register it.
+    pub(super) fn is_last_node(&self) -> bool {
+        let Context { meta, registration, .. } = &self.context;
+        meta.successor().is_none()
+            && matches!(&meta.current().nodes[..], [only] if only.id == registration.node.id)
+    }
+
+    /// Returns whether the process is registered, or never will be because it has no peers or its meta store
+    /// has failed.
     pub(super) fn has_finished(&self) -> bool {
-        self.is_registered() || self.context.meta.fatal_error().is_some()
+        self.is_registered() || self.is_last_node() || self.context.meta.fatal_error().is_some()
     }
 
     /// Returns whether a peer has accepted this process, or none can be asked now.
