@@ -375,12 +375,16 @@ fn hints_that_become_corrupt_while_queued_are_reported() {
 }
 
 /// Starts two nodes and copies their disks. Each then receives the other's shards, and all shards get rows
-/// at `times`. Kills the nodes, and returns the copies and the directories of the first node's new shards.
-async fn replicate_after_a_snapshot(world: &World, times: &[i64]) -> ([SimDisk; 2], Vec<String>) {
+/// at `times`. Kills the nodes, and returns the copies and the directories of `node_id`'s new shards.
+async fn replicate_after_a_snapshot(
+    world: &World,
+    node_id: NodeId,
+    times: &[i64],
+) -> ([SimDisk; 2], Vec<String>) {
     start_cluster(world, 2, 1).await;
     let snapshots = [0, 1].map(|index| world.disk(index).durable_copy());
     let former = node(world, 0).cores().view().current();
-    let is_new = |shard: &&ShardInfo| former.shards_on(NodeId(1)).all(|(_, old, _)| old.id != shard.id);
+    let is_new = |shard: &&ShardInfo| former.shards_on(node_id).all(|(_, old, _)| old.id != shard.id);
     execute(world, 0, "ALTER RETENTION POLICY autogen ON db REPLICATION 2").await;
     sleep(world, 30).await;
     let mut directories = Vec::new();
@@ -400,7 +404,8 @@ async fn replicate_after_a_snapshot(world: &World, times: &[i64]) -> ([SimDisk; 
 #[test]
 fn recovery_with_restored_metadata_keeps_the_wal_rows_of_later_replicas() {
     simulate_cluster(async |world| {
-        let ([snapshot, _], directories) = replicate_after_a_snapshot(&world, &[1, 9 * WEEK]).await;
+        let ([snapshot, _], directories) =
+            replicate_after_a_snapshot(&world, NodeId(1), &[1, 9 * WEEK]).await;
         world.set_disk(0, world.disk(0).with_paths_from(&snapshot, |path| !path.starts_with("wal")));
         recover(&world, 0, &[]).await;
         for _ in 0..2 {
@@ -416,7 +421,7 @@ fn recovery_with_restored_metadata_keeps_the_wal_rows_of_later_replicas() {
 #[test]
 fn later_replicas_are_kept_if_the_metadata_of_all_nodes_is_restored() {
     simulate_cluster(async |world| {
-        let (snapshots, directories) = replicate_after_a_snapshot(&world, &[1]).await;
+        let (snapshots, directories) = replicate_after_a_snapshot(&world, NodeId(1), &[1]).await;
         for (index, snapshot) in snapshots.iter().enumerate() {
             let disk = world.disk(index).with_paths_from(snapshot, |path| path.starts_with("journal"));
             world.set_disk(index, disk);
@@ -429,6 +434,30 @@ fn later_replicas_are_kept_if_the_metadata_of_all_nodes_is_restored() {
         }
         for directory in &directories {
             assert!(has_tsm_file(&world, 0, directory), "{directory} is empty");
+        }
+    });
+}
+
+#[test]
+fn later_replicas_are_kept_if_the_restored_cluster_has_moved_on() {
+    simulate_cluster(async |world| {
+        let (snapshots, directories) = replicate_after_a_snapshot(&world, NodeId(2), &[1]).await;
+        for (index, snapshot) in snapshots.iter().enumerate() {
+            let is_restored = |path: &str| index == 0 || path.starts_with("journal");
+            world.set_disk(index, world.disk(index).with_paths_from(snapshot, is_restored));
+        }
+        // The voter is a whole copy, so nothing shows it that it is old.
+        start(&world, &[0]).await;
+        for week in 20..40 {
+            write(&world, 0, Consistency::Any, 3, week * WEEK).await;
+        }
+        for _ in 0..2 {
+            start(&world, &[1]).await;
+            sleep(&world, 5).await;
+            kill(&world, &[1]);
+        }
+        for directory in &directories {
+            assert!(has_tsm_file(&world, 1, directory), "{directory} is empty");
         }
     });
 }

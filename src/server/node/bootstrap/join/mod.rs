@@ -181,6 +181,9 @@ impl<D: Disk> Startup<'_, D> {
         // The last process adopted a new member ID, and stopped before it had caught up.
         let is_unlisted = !meta.current().members.iter().any(|info| info.member == member);
         let is_member = matches!(action, Action::ResumeMember | Action::ReadmitWithoutData);
+        if self.found.has_later_replica {
+            retained::set_pending(self.disk).await.map_err(PlainError::new)?;
+        }
         if is_member && peers.is_some() {
             meta.restrict_elections(Some(Vec::new()));
             if self.found.is_meta_outdated || self.found.has_later_replica {
@@ -259,15 +262,18 @@ impl<D: Disk> Startup<'_, D> {
             // A kept node has only now received the recovered metadata.
             self.enter_recovered_cluster().await?;
         }
-        if self.found.has_later_replica {
-            let current = meta.current();
-            retained::keep_forgotten_replicas(self.disk, &current, identity.node)
-                .await
-                .map_err(PlainError::new)?;
-        }
-        arrivals::forget_after(self.disk, meta.current().index).await.map_err(PlainError::new)?;
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
+        self.protect_later_shards(identity.node).await.map_err(PlainError::new)?;
         Ok(Progress::Started { node: identity.node, is_current })
+    }
+
+    /// Protects the shards that this node has got since the time of a restored meta directory.
+    async fn protect_later_shards(&self, node: NodeId) -> tidemark_engine::Result<()> {
+        let meta = self.meta.current();
+        if retained::is_pending(self.disk).await? {
+            retained::keep_unlisted(self.disk, &meta, node, self.found.last_shard).await?;
+        }
+        arrivals::forget_after(self.disk, meta.index).await
     }
 
     /// Stops acting as `member`, because the meta directory is an older copy.

@@ -6,7 +6,7 @@
 //! 3. Label the WAL with the identity's token. WALs of earlier releases have no label until they are opened.
 
 use tidemark_engine::Result;
-use tidemark_engine::data::NodeId;
+use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
 use tidemark_meta::{MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
@@ -39,6 +39,8 @@ pub(super) struct Observation {
     pub is_meta_outdated: bool,
     /// Whether the node has received a replica since the time of its meta directory.
     pub has_later_replica: bool,
+    /// The last shard that the meta directory knows.
+    pub last_shard: ShardId,
 }
 
 pub(super) async fn directories<D: Disk>(
@@ -99,6 +101,7 @@ pub(super) async fn directories<D: Disk>(
         lineage,
         accepts_data_loss,
         is_meta_outdated,
+        last_shard: ShardId(metadata.last_shard_id),
         has_later_replica: has_data
             && owner.is_some()
             && arrivals::has_any_since(disk, metadata.index).await?,

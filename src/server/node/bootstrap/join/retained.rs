@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::{Claim, Disk};
 use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result};
@@ -23,6 +23,9 @@ use crate::node::bootstrap::identity::Identity;
 
 /// Holds a journal in which each record is a list of shards. Does not exist if there are none.
 const DIR: &str = "retained-shards";
+
+/// An empty directory that exists from when a restored meta directory is found until the shards are retained.
+const PENDING: &str = "retention-pending";
 
 type Shard = (ShardGroupId, ShardId);
 
@@ -57,7 +60,7 @@ pub(super) async fn enter_recovered_cluster<D: Disk>(
     // The former metadata may itself be a restored copy.
     let has_later_replica = arrivals::has_any_since(disk, former.index).await?;
     let is_forgotten =
-        |shard: &Shard| is_unknown(&former, shard) || has_later_replica && is_live(&former, shard);
+        |shard: &Shard| shard.1.0 > former.last_shard_id || has_later_replica && is_live(&former, shard);
     shards.extend(wal_shards(disk).await?.into_iter().filter(is_forgotten));
     retain_unlisted(disk, meta, identity.node, shards).await?;
     if former.index > recovery.last_entry.1 {
@@ -69,27 +72,29 @@ pub(super) async fn enter_recovered_cluster<D: Disk>(
     Identity { cluster: meta.cluster_id, ..identity }.save(disk).await
 }
 
-/// Retains the unlisted shards if even the cluster's current metadata is from before this node received a
-/// replica. Call it after catching up from a restored copy.
-pub(super) async fn keep_forgotten_replicas<D: Disk>(
+/// Records that [`keep_unlisted`] must follow, because catching up erases the evidence of a restore.
+pub(super) async fn set_pending<D: Disk>(disk: &D) -> Result<()> {
+    disk.with_claim(Some(Claim::NodeState)).create_dir_all(PENDING).await
+}
+
+pub(super) async fn is_pending<D: Disk>(disk: &D) -> Result<bool> {
+    Ok(disk.list("").await?.iter().any(|entry| entry.name == PENDING))
+}
+
+/// Retains the local shards that `meta` does not place on `node`, after the node has caught up from restored
+/// metadata that knew the shards up to `last_known`. The other nodes may have been restored too, and nothing
+/// shows whether they were, so only the drop of a known shard counts as evidence.
+pub(super) async fn keep_unlisted<D: Disk>(
     disk: &D,
     meta: &ClusterMeta,
     node: NodeId,
+    last_known: ShardId,
 ) -> Result<()> {
-    // An arrival is an epoch, and epochs only rise. The index says nothing, because registrations raise it.
-    let last_epoch = meta.live_shards().map(|(_, shard)| shard.epoch).max().unwrap_or(0);
-    if arrivals::has_any_since(disk, last_epoch).await? {
-        let mut shards = shard_directories(disk).await?;
-        shards.extend(wal_shards(disk).await?);
-        shards.retain(|shard| is_unknown(meta, shard) || is_live(meta, shard));
-        losses::record(disk, LossCause::RolledBack).await?;
-        retain_unlisted(disk, meta, node, shards).await?;
-    }
-    Ok(())
-}
-
-fn is_unknown(meta: &ClusterMeta, (_, shard): &Shard) -> bool {
-    shard.0 > meta.last_shard_id
+    let mut shards = shard_directories(disk).await?;
+    shards.extend(wal_shards(disk).await?);
+    shards.retain(|shard| shard.1 > last_known || is_live(meta, shard));
+    retain_unlisted(disk, meta, node, shards).await?;
+    if is_pending(disk).await? { disk.remove_dir(PENDING).await } else { Ok(()) }
 }
 
 fn is_live(meta: &ClusterMeta, (group, shard): &Shard) -> bool {
@@ -108,10 +113,12 @@ async fn retain_unlisted<D: Disk>(
     if !shards.is_empty() {
         tracing::warn!(
             shards = shards.len(),
-            "the cluster's metadata does not list some of this node's replicas; their files are kept"
+            "the cluster's metadata does not list some of this node's replicas; their files are kept until \
+             you delete {DIR} in the data directory"
         );
         let options = JournalOptions::without_preallocation();
-        let (journal, _) = Journal::open(disk.clone(), DIR, options, |_, _| Ok(())).await?;
+        let disk = disk.with_claim(Some(Claim::NodeState));
+        let (journal, _) = Journal::open(disk, DIR, options, |_, _| Ok(())).await?;
         journal.append(&binary::encode(&Vec::from_iter(shards))).await?;
         journal.close().await?;
     }
