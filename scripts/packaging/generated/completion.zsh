@@ -118,7 +118,8 @@ _tidemark_words() {
         'tidemarkd inspect -time') ;;
         'tidemarkd inspect -cluster') ;;
         'tidemarkd inspect -path') ;;
-        'tidemarkd inspect flags') echo '-config -database -db -retention -rp -snapshot -time -cluster -fill-gaps -measurements -values -path -compressed -help' ;;
+        'tidemarkd inspect -unlisted') ;;
+        'tidemarkd inspect flags') echo '-config -database -db -retention -rp -snapshot -time -cluster -fill-gaps -measurements -values -path -compressed -unlisted -help' ;;
         'tidemarkd import-influxdb') ;;
         'tidemarkd import-influxdb -influxdb-version') ;;
         'tidemarkd import-influxdb -org') ;;

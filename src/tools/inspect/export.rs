@@ -13,6 +13,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_lite::future::block_on;
 use tidemark_cli::errln;
+use tidemark_cli::server::InspectArgs;
 use tidemark_engine::codec::Format;
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_influxql::duration::format_duration_go;
@@ -29,22 +30,32 @@ use crate::repository::legacy::shard_dir;
 use crate::{Result, failed_to};
 
 /// Runs the export and returns whether the data is free of corruption.
-pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
+pub(crate) fn run(layout: &mut DataLayout, args: &InspectArgs) -> Result<bool> {
+    if args.unlisted.as_deref() == Some("") {
+        return Err("-unlisted requires the name of a database".into());
+    }
+    if args.unlisted.is_some() && !args.selection.database().is_empty() {
+        return Err("-unlisted cannot be combined with -database: such shards belong to no database".into());
+    }
     let scratch = TempDir::new()?;
     if !layout.is_backup() {
         wal::replay_into_overlay(layout, scratch.path())?;
     }
     let shards = layout.shards()?;
-    let mut file = match path.filter(|path| *path != Path::new("-")) {
+    let mut file = match args.path.as_deref().filter(|path| *path != Path::new("-")) {
         None => ExportFile::stdout(),
         Some(path) => ExportFile::create(path).map_err(failed_to("create", path))?,
     };
     let mut out = BufWriter::with_capacity(1 << 20, &mut file);
-    let written = match is_compressed {
-        false => export_all(layout, &shards, &scratch, &mut out),
+    let export = |out: &mut dyn Write| match &args.unlisted {
+        None => export_all(layout, &shards, &scratch, out),
+        Some(database) => export_unlisted(layout, &shards, database, &scratch, out),
+    };
+    let written = match args.compressed {
+        false => export(&mut out),
         true => {
             let mut encoder = GzEncoder::new(&mut out, Compression::fast());
-            let written = export_all(layout, &shards, &scratch, &mut encoder);
+            let written = export(&mut encoder);
             written.and_then(|()| encoder.finish().map(drop))
         }
     };
@@ -91,21 +102,55 @@ fn export_all(
     let mut current_policy_id = None;
     for shard in shards {
         let Some(group) = shard.group else {
-            errln!("note: skipped {}, which is not in the metadata", shard_dir(shard.id));
+            errln!("note: skipped {}, which is not in the metadata; see -unlisted", shard_dir(shard.id));
             continue;
         };
         if current_policy_id.replace(group.policy.id) != Some(group.policy.id) {
             write_context(out, &group.database.name, &group.policy.name)?;
         }
-        let merged = scratch.path().join(format!("{}.tsm", shard.id.shard));
-        export_shard(layout, shard, &merged.to_string_lossy(), out)?;
-        let _ = fs::remove_file(&merged);
+        export_shard(layout, shard, scratch, out)?;
     }
     Ok(())
 }
 
+/// Exports the shards that are not in the metadata. Groups get policies of their own, because nothing says
+/// which of them belong together.
+fn export_unlisted(
+    layout: &DataLayout,
+    shards: &[Shard<'_>],
+    database: &str,
+    scratch: &TempDir,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let unlisted = Vec::from_iter(shards.iter().filter(|shard| shard.group.is_none()));
+    let groups = || unlisted.chunk_by(|a, b| a.id.group == b.id.group);
+    let policy = |group: &[&Shard<'_>]| format!("group_{}", group[0].id.group);
+    writeln!(out, "# DDL\nCREATE DATABASE {}", quote_ident(database))?;
+    for group in groups() {
+        writeln!(out, "{}", policy_statement(database, &policy(group), "0s", "1", "168h0m0s", false))?;
+    }
+    writeln!(out, "# DML")?;
+    for group in groups() {
+        write_context(out, database, &policy(group))?;
+        group.iter().try_for_each(|shard| export_shard(layout, shard, scratch, out))?;
+    }
+    Ok(())
+}
+
+fn export_shard(
+    layout: &DataLayout,
+    shard: &Shard<'_>,
+    scratch: &TempDir,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let merged = scratch.path().join(format!("{}.tsm", shard.id.shard));
+    export_files(layout, shard, &merged.to_string_lossy(), out)?;
+    let _ = fs::remove_file(&merged);
+    Ok(())
+}
+
 /// Exports one shard. `merged` is the path for its compacted file.
-fn export_shard(layout: &DataLayout, shard: &Shard<'_>, merged: &str, out: &mut dyn Write) -> io::Result<()> {
+fn export_files(layout: &DataLayout, shard: &Shard<'_>, merged: &str, out: &mut dyn Write) -> io::Result<()> {
     // Without its manifest, a shard would look empty.
     let Some(manifest) = layout.manifest(shard) else { return Ok(()) };
     match block_on(compact_to_single_file(&layout.disk, &shard_dir(shard.id), merged, Format::Extended)) {

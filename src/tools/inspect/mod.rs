@@ -42,6 +42,6 @@ pub fn inspect(args: &InspectArgs) -> Result<bool> {
         }
         InspectCommand::Verify(dir) => verify::run(&open(dir)?),
         InspectCommand::Dump { file } => dump::run(file, args.values),
-        InspectCommand::Export(dir) => export::run(&mut open(dir)?, args.path.as_deref(), args.compressed),
+        InspectCommand::Export(dir) => export::run(&mut open(dir)?, args),
     }
 }
