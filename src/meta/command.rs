@@ -438,6 +438,10 @@ pub enum Command {
     ForgetForcedRemoval {
         index: u64,
     },
+    /// Skips far past the id of `group`, which a node has on disk although this metadata never allocated it.
+    SkipIds {
+        group: ShardGroupId,
+    },
     /// Records that a complete backup ended at `now`, unless a later one is already recorded.
     RecordBackup {
         now: i64,
@@ -503,8 +507,9 @@ impl Command {
             92 | 93 => Feature::DurableSubscriptions.level(),
             94 => Feature::Buckets.level(),
             96 => Feature::ForcedRemovals.level(),
+            97 => Feature::SkippedIds.level(),
             // The safe default for a command that has no line above yet.
-            97.. => FEATURE_LEVEL,
+            98.. => FEATURE_LEVEL,
         };
         let of_arguments = match self {
             Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } => {
@@ -626,7 +631,7 @@ mod tests {
                 74..=79 => 4,
                 80..=85 => 5,
                 86 => continue,
-                87..=96 => 6,
+                87..=97 => 6,
                 _ => {
                     assert_eq!(decode(&[number]), Err(Malformed("unknown command")), "list {number} above");
                     continue;

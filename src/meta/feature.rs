@@ -80,6 +80,8 @@ pub enum Feature {
     Buckets,
     /// The record of the last removal of a node that may still hold a lease.
     ForcedRemovals,
+    /// The command that skips the ids that restored metadata has forgotten.
+    SkippedIds,
     /// The field that holds Prometheus samples that are not finite.
     NonFiniteSamples,
     /// Scans that group series by their Prometheus labels.
@@ -128,6 +130,7 @@ impl Feature {
             | Self::UserUsage
             | Self::Buckets
             | Self::ForcedRemovals
+            | Self::SkippedIds
             | Self::NonFiniteSamples
             | Self::LabelSetScans => 6,
         }

@@ -304,6 +304,12 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 meta.last_forced_removal = 0;
             }
         }
+        Command::SkipIds { group } => {
+            if let Some(forgotten) = group.0.checked_sub(meta.last_shard_group_id).filter(|count| *count > 0)
+            {
+                recover::skip_ids(meta, forgotten);
+            }
+        }
         Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id)?,
         // `apply` records them.
         Command::RecordRemovals { .. } => {}

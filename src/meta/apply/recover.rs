@@ -14,6 +14,13 @@ use crate::{ClusterMeta, Command, Feature, LossCause, MetaError, OwnerState, Rec
 const SKIPPED_IDS: u64 = 10_000_000;
 const SKIPPED_INDEXES: u64 = 1_000_000_000;
 
+/// Skips `known` ids of each kind, and then a gap for those that nobody knows of.
+pub(super) fn skip_ids(meta: &mut ClusterMeta, known: u64) {
+    for last in [&mut meta.last_id, &mut meta.last_shard_group_id, &mut meta.last_shard_id] {
+        *last = last.saturating_add(known).saturating_add(SKIPPED_IDS);
+    }
+}
+
 /// Returns whether `staying` includes no owner with a full copy of the shard.
 pub(crate) fn is_lost(shard: &ShardInfo, staying: &[NodeId]) -> bool {
     !shard.owners.iter().any(|owner| owner.state != OwnerState::Joining && staying.contains(&owner.node))
@@ -31,9 +38,7 @@ pub(crate) fn recover(
     let mut meta = former.clone();
     (meta.cluster_id, meta.index) = (cluster_id, last_entry.1 + SKIPPED_INDEXES);
     meta.feature_level = meta.feature_level.max(Feature::Operations.level());
-    meta.last_id += SKIPPED_IDS;
-    meta.last_shard_group_id += SKIPPED_IDS;
-    meta.last_shard_id += SKIPPED_IDS;
+    skip_ids(&mut meta, 0);
     staying.iter().for_each(|node| meta.topology.end_decommission(*node));
     report_lost_shards(&mut meta, staying, now);
     promote_partial_replicas(&mut meta, staying);

@@ -438,6 +438,7 @@ binary_command! {
     94 => SetBucket { database, policy, bucket },
     95 => CreateTokenUser { name, admin, tokens },
     96 => ForgetForcedRemoval { index },
+    97 => SkipIds { group },
 }
 
 #[cfg(test)]

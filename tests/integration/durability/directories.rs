@@ -5,6 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 
+use crate::backups::backup::tidemarkd;
 use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
 use crate::support::repository::Repository;
 use crate::support::{Node, free_port, wait_until};
@@ -459,4 +460,39 @@ fn backup_of_a_cluster_has_the_formats_of_the_last_release() {
     let snapshot = fs::read(&repository.files("snapshot")[0]).expect("failed to read the snapshot");
     let formats = snapshot.windows(5).filter_map(|bytes| bytes.strip_prefix(b"TMMF"));
     assert!(matches!(formats.max(), Some([1 | 2])));
+}
+
+#[test]
+fn shards_that_restored_metadata_has_forgotten_are_set_apart_and_can_be_exported() {
+    for is_killed in [false, true] {
+        let mut node = node_with_point();
+        node.stop();
+        let snapshot = tempfile::tempdir_in(node.data_root()).expect("failed to create a directory");
+        copy_directories(&node, snapshot.path());
+        node.restart();
+        node.client().query("", "CREATE DATABASE old");
+        assert_eq!(node.client().write("db=old", "forgotten v=7 1").status, 204);
+        if is_killed {
+            node.kill();
+        } else {
+            node.stop();
+        }
+        move_in(&node, &snapshot, &["meta"]);
+        for _ in 0..2 {
+            node.restart();
+            node.client().query("", "CREATE DATABASE new");
+            assert_eq!(node.client().write("db=new", "m v=2 1").status, 204);
+            let points = node.client().query("new", "SELECT * FROM /./");
+            assert!(points.contains("[[1,2]]") && !points.contains("forgotten"), "{points}");
+            assert!(has_point(&node));
+            node.stop();
+        }
+        assert!(node.log().contains("inspect export -unlisted"));
+        let output = tidemarkd(&node, &["inspect", "export", "-unlisted", "found", "data"]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(text.contains("CREATE RETENTION POLICY group_2 ON found DURATION INF"), "{text}");
+        let points = "# DML\n# CONTEXT-DATABASE:found\n# CONTEXT-RETENTION-POLICY:group_2\nforgotten v=7 1\n";
+        assert!(text.ends_with(points), "{text}");
+    }
 }

@@ -263,15 +263,25 @@ impl<D: Disk> Startup<'_, D> {
             self.enter_recovered_cluster().await?;
         }
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
-        self.protect_later_shards(identity.node).await.map_err(PlainError::new)?;
+        self.protect_later_shards(identity.node, is_current).await.map_err(PlainError::new)?;
         Ok(Progress::Started { node: identity.node, is_current })
     }
 
     /// Protects the shards that this node has got since the time of a restored meta directory.
-    async fn protect_later_shards(&self, node: NodeId) -> tidemark_engine::Result<()> {
-        let meta = self.meta.current();
-        if retained::is_pending(self.disk).await? {
+    async fn protect_later_shards(&self, node: NodeId, is_current: bool) -> tidemark_engine::Result<()> {
+        let (meta, later_group) = (self.meta.current(), self.found.later_group.filter(|_| is_current));
+        if later_group.is_some() || retained::is_pending(self.disk).await? {
             retained::keep_unlisted(self.disk, &meta, node, self.found.last_shard).await?;
+        }
+        if let Some(group) = later_group.filter(|group| group.0 > meta.last_shard_group_id) {
+            tracing::error!(
+                "the metadata is older than the data directory, so some shards belong to no database: mount \
+                 the current meta.dir, or save them with `tidemarkd inspect export -unlisted DATABASE`"
+            );
+            // A new group with the same id would serve their rows, even in another database.
+            if let Err(error) = self.meta.propose(Command::SkipIds { group }).await.outcome {
+                tracing::error!(%error, "failed to skip the ids of those shards; restart before you write");
+            }
         }
         arrivals::forget_after(self.disk, meta.index).await
     }

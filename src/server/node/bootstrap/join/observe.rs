@@ -6,7 +6,7 @@
 //! 3. Label the WAL with the identity's token. WALs of earlier releases have no label until they are opened.
 
 use tidemark_engine::Result;
-use tidemark_engine::data::{NodeId, ShardId};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
 use tidemark_meta::{MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
@@ -22,6 +22,10 @@ pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// Exists in the data directory after a startup was refused because a labeled WAL directory had no WAL.
 pub(super) const WAL_WAS_MISSING: &str = "wal-was-missing";
+
+/// No cluster reaches this id, even with a gap after each of a thousand recoveries. A directory with a larger
+/// number is not a shard group.
+const GROUP_IDS_END: u64 = 1 << 34;
 
 /// What startup found in the directories.
 pub(super) struct Observation {
@@ -39,6 +43,8 @@ pub(super) struct Observation {
     pub is_meta_outdated: bool,
     /// Whether the node has received a replica since the time of its meta directory.
     pub has_later_replica: bool,
+    /// The last shard group on disk, if it was created since the time of the meta directory.
+    pub later_group: Option<ShardGroupId>,
     /// The last shard that the meta directory knows.
     pub last_shard: ShardId,
 }
@@ -55,7 +61,10 @@ pub(super) async fn directories<D: Disk>(
     let is_other_node = |saved: &Identity| owner.is_some_and(|owner| owner.token != saved.token);
     // An identity that no cluster has confirmed is only the token of an unfinished join.
     let saved = Identity::load(disk).await?.filter(|saved| saved.cluster != 0 || !is_other_node(saved));
-    let has_shards = disk.list("data").await?.iter().any(is_numbered);
+    let groups = disk.list("data").await?;
+    let has_shards = groups.iter().any(is_numbered);
+    let ids = groups.iter().filter(|it| it.is_dir && is_numbered(it)).filter_map(|it| it.name.parse().ok());
+    let later_group = ids.filter(|id| (metadata.last_shard_group_id + 1..GROUP_IDS_END).contains(id)).max();
     let is_other_cluster = |saved: &Identity| {
         metadata.index > 0
             && saved.cluster != metadata.cluster_id
@@ -101,6 +110,7 @@ pub(super) async fn directories<D: Disk>(
         lineage,
         accepts_data_loss,
         is_meta_outdated,
+        later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
         last_shard: ShardId(metadata.last_shard_id),
         has_later_replica: has_data
             && owner.is_some()
