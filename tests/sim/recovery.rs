@@ -489,3 +489,28 @@ fn restored_last_node_catches_up_from_the_node_that_it_has_decommissioned() {
         });
     }
 }
+
+#[test]
+fn forgotten_shards_are_set_apart_on_a_node_that_starts_without_the_voter() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 2, 2).await;
+        let snapshots = [0, 1].map(|index| world.disk(index).durable_copy());
+        write(&world, 0, All, 2, 9 * WEEK).await;
+        let meta = node(&world, 0).cores().view().current();
+        let group =
+            meta.retention_policy("db", "").and_then(|it| it.group_at(9 * WEEK)).expect("no group").id;
+        kill(&world, &[0, 1]);
+        for (index, snapshot) in snapshots.iter().enumerate() {
+            let is_restored = |path: &str| index == 0 || path.starts_with("journal");
+            world.set_disk(index, world.disk(index).with_paths_from(snapshot, is_restored));
+        }
+        start(&world, &[1, 0]).await;
+        sleep(&world, 5).await;
+        write(&world, 0, All, 4, 19 * WEEK).await;
+        kill(&world, &[1]);
+        start(&world, &[1]).await;
+        assert_sum(&world, &[0, 1], 5).await;
+        assert!(has_tsm_file(&world, 1, &format!("data/{group}/")));
+        assert!(node(&world, 0).cores().view().current().live_group(group).is_none());
+    });
+}

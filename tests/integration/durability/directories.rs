@@ -496,3 +496,17 @@ fn shards_that_restored_metadata_has_forgotten_are_set_apart_and_can_be_exported
         assert!(text.ends_with(points), "{text}");
     }
 }
+
+#[test]
+fn copy_of_a_shard_group_under_an_unused_number_is_kept() {
+    let mut node = node_with_point();
+    node.stop();
+    let [group, copy] = ["1", "99"].map(|name| node.data_root().join("data/data").join(name));
+    let copied = std::process::Command::new("cp").arg("-a").args([&group, &copy]).status();
+    assert!(copied.is_ok_and(|status| status.success()));
+    for _ in 0..2 {
+        node.restart();
+        assert!(has_point(&node) && copy.join("1/manifest").exists());
+        node.stop();
+    }
+}

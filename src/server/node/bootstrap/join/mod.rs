@@ -3,10 +3,12 @@
 //! [`observe`] reads the state of the node's directories, [`decision`] maps that state to an action or a
 //! refusal, and this module carries the action out. The [`registrar`] registers the process with its cluster.
 //! A node without metadata contacts its [`seeds`]. If all are empty, [`formation`] selects one to bootstrap.
-//! [`recovery`] and [`retained`] handle a cluster that was recovered from a lost majority.
+//! [`recovery`] and [`retained`] handle a cluster that was recovered from a lost majority, and
+//! [`later_shards`] a meta directory that was restored from an older copy.
 
 mod decision;
 mod formation;
+mod later_shards;
 mod lineage;
 mod observe;
 mod recovery;
@@ -35,7 +37,7 @@ use self::seeds::{Admission, Seeds};
 use super::identity::Identity;
 use crate::cluster::Nodes;
 use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
-use crate::cores::{arrivals, losses, start};
+use crate::cores::{losses, start};
 
 /// Time limit for joining without progress. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -263,27 +265,10 @@ impl<D: Disk> Startup<'_, D> {
             self.enter_recovered_cluster().await?;
         }
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
-        self.protect_later_shards(identity.node, is_current).await.map_err(PlainError::new)?;
+        later_shards::protect(self.runtime, meta, self.disk, &self.found, identity.node, is_current)
+            .await
+            .map_err(PlainError::new)?;
         Ok(Progress::Started { node: identity.node, is_current })
-    }
-
-    /// Protects the shards that this node has got since the time of a restored meta directory.
-    async fn protect_later_shards(&self, node: NodeId, is_current: bool) -> tidemark_engine::Result<()> {
-        let (meta, later_group) = (self.meta.current(), self.found.later_group.filter(|_| is_current));
-        if later_group.is_some() || retained::is_pending(self.disk).await? {
-            retained::keep_unlisted(self.disk, &meta, node, self.found.last_shard).await?;
-        }
-        if let Some(group) = later_group.filter(|group| group.0 > meta.last_shard_group_id) {
-            tracing::error!(
-                "the metadata is older than the data directory, so some shards belong to no database: mount \
-                 the current meta.dir, or save them with `tidemarkd inspect export -unlisted DATABASE`"
-            );
-            // A new group with the same id would serve their rows, even in another database.
-            if let Err(error) = self.meta.propose(Command::SkipIds { group }).await.outcome {
-                tracing::error!(%error, "failed to skip the ids of those shards; restart before you write");
-            }
-        }
-        arrivals::forget_after(self.disk, meta.index).await
     }
 
     /// Stops acting as `member`, because the meta directory is an older copy.

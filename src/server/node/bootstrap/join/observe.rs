@@ -23,9 +23,9 @@ pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 /// Exists in the data directory after a startup was refused because a labeled WAL directory had no WAL.
 pub(super) const WAL_WAS_MISSING: &str = "wal-was-missing";
 
-/// No cluster reaches this id, even with a gap after each of a thousand recoveries. A directory with a larger
-/// number is not a shard group.
-const GROUP_IDS_END: u64 = 1 << 34;
+/// Restored metadata is never this many ids behind, even after a thousand recoveries. A directory with a
+/// larger number is not a shard group.
+const FORGOTTEN_IDS_MAX: u64 = 1 << 34;
 
 /// What startup found in the directories.
 pub(super) struct Observation {
@@ -45,8 +45,8 @@ pub(super) struct Observation {
     pub has_later_replica: bool,
     /// The last shard group on disk, if it was created since the time of the meta directory.
     pub later_group: Option<ShardGroupId>,
-    /// The last shard that the meta directory knows.
-    pub last_shard: ShardId,
+    /// The last ids that the meta directory has allocated.
+    pub last_known: (ShardGroupId, ShardId),
 }
 
 pub(super) async fn directories<D: Disk>(
@@ -63,8 +63,11 @@ pub(super) async fn directories<D: Disk>(
     let saved = Identity::load(disk).await?.filter(|saved| saved.cluster != 0 || !is_other_node(saved));
     let groups = disk.list("data").await?;
     let has_shards = groups.iter().any(is_numbered);
-    let ids = groups.iter().filter(|it| it.is_dir && is_numbered(it)).filter_map(|it| it.name.parse().ok());
-    let later_group = ids.filter(|id| (metadata.last_shard_group_id + 1..GROUP_IDS_END).contains(id)).max();
+    let ids =
+        groups.iter().filter(|it| it.is_dir && is_numbered(it)).filter_map(|it| it.name.parse::<u64>().ok());
+    let later_group = ids
+        .filter(|id| (1..FORGOTTEN_IDS_MAX).contains(&id.saturating_sub(metadata.last_shard_group_id)))
+        .max();
     let is_other_cluster = |saved: &Identity| {
         metadata.index > 0
             && saved.cluster != metadata.cluster_id
@@ -111,7 +114,7 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
-        last_shard: ShardId(metadata.last_shard_id),
+        last_known: (ShardGroupId(metadata.last_shard_group_id), ShardId(metadata.last_shard_id)),
         has_later_replica: has_data
             && owner.is_some()
             && arrivals::has_any_since(disk, metadata.index).await?,

@@ -81,20 +81,40 @@ pub(super) async fn is_pending<D: Disk>(disk: &D) -> Result<bool> {
     Ok(disk.list("").await?.iter().any(|entry| entry.name == PENDING))
 }
 
-/// Retains the local shards that `meta` does not place on `node`, after the node has caught up from restored
-/// metadata that knew the shards up to `last_known`. The other nodes may have been restored too, and nothing
-/// shows whether they were, so only the drop of a known shard counts as evidence.
+/// Retains the local shards that `meta` does not place on `node`, whose restored meta directory knew the ids
+/// up to `last_known`. The other nodes may have been restored too, and nothing shows whether they were, so
+/// only the drop of a known shard counts as evidence.
 pub(super) async fn keep_unlisted<D: Disk>(
     disk: &D,
     meta: &ClusterMeta,
     node: NodeId,
-    last_known: ShardId,
+    last_known: Shard,
 ) -> Result<()> {
     let mut shards = shard_directories(disk).await?;
     shards.extend(wal_shards(disk).await?);
-    shards.retain(|shard| shard.1 > last_known || is_live(meta, shard));
+    shards.retain(|shard| shard.0 > last_known.0 || shard.1 > last_known.1 || is_live(meta, shard));
     retain_unlisted(disk, meta, node, shards).await?;
     if is_pending(disk).await? { disk.remove_dir(PENDING).await } else { Ok(()) }
+}
+
+/// Stops retaining the shards that `meta` places on `node`, so that a later drop or move removes them again.
+pub(super) async fn release_listed<D: Disk>(disk: &D, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+    let mut shards = load(disk).await?;
+    let count = shards.len();
+    for (group, shard, _) in meta.shards_on(node) {
+        shards.remove(&(group.id, shard.id));
+    }
+    if shards.len() < count {
+        let journal = open_journal(disk).await?;
+        journal.rewrite(&[&binary::encode(&Vec::from_iter(shards))]).await?;
+        journal.close().await?;
+    }
+    Ok(())
+}
+
+async fn open_journal<D: Disk>(disk: &D) -> Result<Journal<D>> {
+    let (disk, options) = (disk.with_claim(Some(Claim::NodeState)), JournalOptions::without_preallocation());
+    Ok(Journal::open(disk, DIR, options, |_, _| Ok(())).await?.0)
 }
 
 fn is_live(meta: &ClusterMeta, (group, shard): &Shard) -> bool {
@@ -116,9 +136,7 @@ async fn retain_unlisted<D: Disk>(
             "the cluster's metadata does not list some of this node's replicas; their files are kept until \
              you delete {DIR} in the data directory"
         );
-        let options = JournalOptions::without_preallocation();
-        let disk = disk.with_claim(Some(Claim::NodeState));
-        let (journal, _) = Journal::open(disk, DIR, options, |_, _| Ok(())).await?;
+        let journal = open_journal(disk).await?;
         journal.append(&binary::encode(&Vec::from_iter(shards))).await?;
         journal.close().await?;
     }
