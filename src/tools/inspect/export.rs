@@ -34,8 +34,10 @@ pub(crate) fn run(layout: &mut DataLayout, args: &InspectArgs) -> Result<bool> {
     if args.unlisted.as_deref() == Some("") {
         return Err("-unlisted requires the name of a database".into());
     }
-    if args.unlisted.is_some() && !args.selection.database().is_empty() {
-        return Err("-unlisted cannot be combined with -database: such shards belong to no database".into());
+    let has_selection =
+        !args.selection.database().is_empty() || !args.selection.retention_policy().is_empty();
+    if args.unlisted.is_some() && has_selection {
+        return Err("-unlisted cannot select a database or policy, because such shards belong to none".into());
     }
     let scratch = TempDir::new()?;
     if !layout.is_backup() {
