@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_lite::future::{or, zip};
 use tidemark::write::Consistency;
 use tidemark_engine::data::{NodeId, ShardGroupId};
+use tidemark_engine::disk::Disk;
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
 use tidemark_meta::{Command, Feature, OwnerChange, ShardInfo, ShardOwner};
 use tidemark_model::SeriesKey;
@@ -273,6 +274,9 @@ fn shard_that_has_moved_away_does_not_return_at_a_startup_without_a_majority() {
         }
         test.wait_until("the files are gone", MOVE_SECONDS, || !test.has_files(second)).await;
         (0..NODES).for_each(|node| test.world.kill(node, true));
+        // A node stores the field types of a new group before its metadata lists that group.
+        let new_group = test.world.disk(second).create_dir_all("data/9/fields").await;
+        new_group.expect("failed to create the directory");
         start(second).await;
         assert!(!test.has_files(second));
         zip(start(first), start(third)).await;

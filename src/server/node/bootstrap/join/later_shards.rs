@@ -36,12 +36,12 @@ pub(super) async fn protect<D: Disk>(
         tracing::warn!(%error, "failed to update the retained shards; the next startup tries again");
     }
     if let Some(group) = found.later_group.filter(|group| group.0 > meta.last_shard_group_id) {
-        tracing::error!(
-            "the metadata is older than the data directory. Unless another node has newer metadata, some \
-             shards belong to no database: mount the current meta.dir, or save them with `tidemarkd inspect \
-             export -unlisted DATABASE`"
-        );
+        // Otherwise the node may only be lagging: it stores field types even for groups that it lacks.
         if is_current {
+            tracing::error!(
+                "the metadata is older than the data directory, so some shards belong to no database: mount \
+                 the current meta.dir, or save them with `tidemarkd inspect export -unlisted DATABASE`"
+            );
             store.propose(Command::SkipIds { group }).await;
         }
         runtime.spawn(Priority::Control, skip_ids(runtime.clone(), store.clone(), group));

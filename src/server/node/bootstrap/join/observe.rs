@@ -43,7 +43,7 @@ pub(super) struct Observation {
     pub is_meta_outdated: bool,
     /// Whether the node has received a replica since the time of its meta directory.
     pub has_later_replica: bool,
-    /// The last shard group on disk, if it was created since the time of the meta directory.
+    /// The last shard group on disk, if the meta directory does not know it: it lags, or was restored.
     pub later_group: Option<ShardGroupId>,
     /// The last ids that the meta directory has allocated.
     pub last_known: (ShardGroupId, ShardId),

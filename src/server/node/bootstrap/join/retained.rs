@@ -15,7 +15,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
-use tidemark_meta::{ClusterMeta, LossCause};
+use tidemark_meta::{ClusterMeta, LossCause, OwnerState};
 
 use super::observe::is_wal;
 use crate::cores::{arrivals, losses};
@@ -81,9 +81,9 @@ pub(super) async fn is_pending<D: Disk>(disk: &D) -> Result<bool> {
     Ok(disk.list("").await?.iter().any(|entry| entry.name == PENDING))
 }
 
-/// Retains the local shards that `meta` does not place on `node`, whose restored meta directory knew the ids
-/// up to `last_known`. The other nodes may have been restored too, and nothing shows whether they were, so
-/// only the drop of a known shard counts as evidence.
+/// Retains the local shards that `meta` does not place on `node`, if their ids are after `last_known`, the
+/// last that its meta directory had at startup. If that is known to predate a replica, also retains those
+/// that `meta` places elsewhere: the other nodes may have been restored too, and nothing shows if they were.
 pub(super) async fn keep_unlisted<D: Disk>(
     disk: &D,
     meta: &ClusterMeta,
@@ -92,16 +92,18 @@ pub(super) async fn keep_unlisted<D: Disk>(
 ) -> Result<()> {
     let mut shards = shard_directories(disk).await?;
     shards.extend(wal_shards(disk).await?);
-    shards.retain(|shard| shard.0 > last_known.0 || shard.1 > last_known.1 || is_live(meta, shard));
+    let is_pending = is_pending(disk).await?;
+    shards.retain(|it| it.0 > last_known.0 || it.1 > last_known.1 || is_pending && is_live(meta, it));
     retain_unlisted(disk, meta, node, shards).await?;
-    if is_pending(disk).await? { disk.remove_dir(PENDING).await } else { Ok(()) }
+    if is_pending { disk.remove_dir(PENDING).await } else { Ok(()) }
 }
 
 /// Stops retaining the shards that `meta` places on `node`, so that a later drop or move removes them again.
 pub(super) async fn release_listed<D: Disk>(disk: &D, meta: &ClusterMeta, node: NodeId) -> Result<()> {
     let mut shards = load(disk).await?;
     let count = shards.len();
-    for (group, shard, _) in meta.shards_on(node) {
+    // A copy can still be canceled.
+    for (group, shard, _) in meta.shards_on(node).filter(|(.., owner)| owner.state != OwnerState::Joining) {
         shards.remove(&(group.id, shard.id));
     }
     if shards.len() < count {
