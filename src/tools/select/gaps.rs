@@ -182,9 +182,12 @@ async fn stack(
     let newest = |file: &FileEntry| file.versions.map_or(file.floor, |(_, max)| max.max(file.floor));
     let floor = bottom.files.iter().map(newest).max().unwrap_or_default();
     let mut manifest = Manifest { next_file, ..bottom };
+    // The checkout has no directory yet for a shard that its snapshot lacks.
+    let target = checkout.path().join(&dir);
+    fs::create_dir_all(&target).map_err(failed_to("create directory", &target))?;
     for (layer, files) in layers {
         layer.write_manifest(shard, files)?;
-        let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
+        let path = target.join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
         let merged = compact_to_single_file(&disk, &input.to_string_lossy(), &output, Format::Extended).await;
         let Some(merged) = merged.map_err(engine_error)? else { continue };

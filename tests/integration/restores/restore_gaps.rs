@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::clustering::cluster::three_nodes;
 use crate::clustering::cluster_commands::wait_for_answer;
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
@@ -89,6 +90,24 @@ fn fill_gaps_puts_an_older_snapshot_under_the_intact_files() {
     repository.restore(&node, "-fill-gaps -newdb f").fails_with(&filled);
     assert_points(&node, "f", &["m v=1 1", "m v=3 2", "m v=1 3"]);
     repository.run("inspect export -fill-gaps -db d").fails_with(&filled).prints("m v=3 ").prints("m v=1 ");
+}
+
+#[test]
+fn fill_gaps_adds_a_shard_whose_node_was_down_during_the_backup() {
+    let ([first, _second, mut third], repository) = (three_nodes(), Repository::new());
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 1");
+    let lines = String::from_iter((0..50).map(|series| format!("m,s={series} v=1 1\n")));
+    assert_eq!(first.client().write("db=d&consistency=all", &lines).status, 204);
+    repository.snapshot(&first, "");
+    third.kill();
+    repository.backup(&first, "-skip-errors").fails_with("1 shards are missing");
+
+    let (target, newest) = (node_with(&[]), repository.ids().remove(1));
+    repository
+        .restore(&target, &format!("-snapshot {newest} -fill-gaps -newdb e"))
+        .fails_with("fills the gap");
+    let count = target.client().query("e", "SELECT count(v) FROM m");
+    assert!(count.contains(",50]]"), "{count}");
 }
 
 #[test]
