@@ -146,6 +146,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
             deleted_at: None,
             type_authority: Default::default(),
             last_delete: Version::default(),
+            fingerprint: 0,
             shards: (0..2)
                 .map(|shard| ShardInfo { id: ShardId(shard), epoch: 0, owners: Vec::new() })
                 .collect(),

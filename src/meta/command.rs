@@ -438,9 +438,10 @@ pub enum Command {
     ForgetForcedRemoval {
         index: u64,
     },
-    /// Skips far past the id of `group`, which a node has on disk although this metadata never allocated it.
+    /// Skips far past `group` and `shard`, which a node has seen in use, unless both are allocated.
     SkipIds {
         group: ShardGroupId,
+        shard: ShardId,
     },
     /// Records that a complete backup ended at `now`, unless a later one is already recorded.
     RecordBackup {

@@ -80,7 +80,7 @@ pub enum Feature {
     Buckets,
     /// The record of the last removal of a node that may still hold a lease.
     ForcedRemovals,
-    /// The command that skips the ids that restored metadata has forgotten.
+    /// The command that skips the ids that restored metadata has forgotten, and the fingerprints of groups.
     SkippedIds,
     /// The field that holds Prometheus samples that are not finite.
     NonFiniteSamples,

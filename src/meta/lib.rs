@@ -28,6 +28,7 @@ mod feature;
 mod former_names;
 mod groups;
 pub mod identity;
+pub mod known_shards;
 mod lease;
 mod loss;
 pub mod raft;

@@ -17,6 +17,11 @@ pub struct ShardGroupInfo {
     /// The highest version of a delete that may have removed rows from this group while the cluster had
     /// several nodes, or `(0, 0)` if there was none.
     pub last_delete: Version,
+    /// A hash of what the group was created for, or 0 if that was before [`Feature::SkippedIds`]. It never
+    /// changes, and tells apart two groups that have the same id because the metadata was restored.
+    ///
+    /// [`Feature::SkippedIds`]: crate::Feature::SkippedIds
+    pub fingerprint: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

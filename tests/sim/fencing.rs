@@ -15,7 +15,7 @@ async fn wait(world: &World, seconds: u64) {
 }
 
 /// Asserts that a node refuses statements and writes, with an error that contains `reason`.
-async fn assert_fenced(world: &World, node_index: usize, reason: &str) {
+pub(crate) async fn assert_fenced(world: &World, node_index: usize, reason: &str) {
     let fenced = node(world, node_index);
     let error = fenced.query(0, "SHOW DATABASES").await.expect_err("the node ran a statement");
     assert!(error.contains(reason), "{error}");

@@ -14,6 +14,7 @@ mod deletes;
 mod fencing;
 mod field_types;
 mod first_start;
+mod forgotten_ids;
 mod lagging;
 mod lease;
 mod moves;

@@ -21,29 +21,29 @@ use crate::stale_reads::warnings;
 
 /// Enough series to reach every shard.
 const SERIES: i64 = 30;
-const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
+pub(crate) const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 
-async fn start(world: &World, indexes: &[usize]) {
+pub(crate) async fn start(world: &World, indexes: &[usize]) {
     for index in indexes {
         world.start(*index, 1).await.expect("failed to start the node");
     }
 }
 
-fn kill(world: &World, indexes: &[usize]) {
+pub(crate) fn kill(world: &World, indexes: &[usize]) {
     indexes.iter().for_each(|index| world.kill(*index, true));
 }
 
-async fn execute(world: &World, index: usize, statement: &str) {
+pub(crate) async fn execute(world: &World, index: usize, statement: &str) {
     node(world, index).query(0, statement).await.expect(statement);
 }
 
-async fn write(world: &World, index: usize, consistency: Consistency, value: i64, time: i64) {
+pub(crate) async fn write(world: &World, index: usize, consistency: Consistency, value: i64, time: i64) {
     let lines = String::from_iter((0..SERIES).map(|series| format!("m,s={series} v={value}i {time}\n")));
     node(world, index).write_with_consistency(consistency, 0, &lines).await.expect("write failed");
 }
 
 /// Starts a cluster in which every series has the value 1 at time 0. Node `n` gets the id `n + 1`.
-async fn start_cluster(world: &World, nodes: usize, replicas: usize) {
+pub(crate) async fn start_cluster(world: &World, nodes: usize, replicas: usize) {
     start(world, &Vec::from_iter(0..nodes)).await;
     execute(world, 0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await;
     write(world, 0, All, 1, 0).await;
@@ -61,7 +61,7 @@ async fn recover(world: &World, index: usize, keep: &[u64]) {
 }
 
 /// Asserts that, once the nodes have settled, the values of an average series add up to `expected`.
-async fn assert_sum(world: &World, indexes: &[usize], expected: i64) {
+pub(crate) async fn assert_sum(world: &World, indexes: &[usize], expected: i64) {
     sleep(world, 8).await;
     for index in indexes {
         let result = node(world, *index).query(0, "SELECT sum(v) FROM m").await.expect("query failed");
@@ -74,7 +74,7 @@ fn has_loss(world: &World, index: usize, cause: LossCause) -> bool {
     node(world, index).cores().view().current().losses.reports.iter().any(|report| report.cause == cause)
 }
 
-fn has_tsm_file(world: &World, index: usize, dir: &str) -> bool {
+pub(crate) fn has_tsm_file(world: &World, index: usize, dir: &str) -> bool {
     world.disk(index).files().iter().any(|(path, _)| path.starts_with(dir) && path.ends_with(".tsm"))
 }
 
@@ -488,29 +488,4 @@ fn restored_last_node_catches_up_from_the_node_that_it_has_decommissioned() {
             assert_sum(&world, &[0], 1).await;
         });
     }
-}
-
-#[test]
-fn forgotten_shards_are_set_apart_on_a_node_that_starts_without_the_voter() {
-    simulate_cluster(async |world| {
-        start_cluster(&world, 2, 2).await;
-        let snapshots = [0, 1].map(|index| world.disk(index).durable_copy());
-        write(&world, 0, All, 2, 9 * WEEK).await;
-        let meta = node(&world, 0).cores().view().current();
-        let group =
-            meta.retention_policy("db", "").and_then(|it| it.group_at(9 * WEEK)).expect("no group").id;
-        kill(&world, &[0, 1]);
-        for (index, snapshot) in snapshots.iter().enumerate() {
-            let is_restored = |path: &str| index == 0 || path.starts_with("journal");
-            world.set_disk(index, world.disk(index).with_paths_from(snapshot, is_restored));
-        }
-        start(&world, &[1, 0]).await;
-        sleep(&world, 5).await;
-        write(&world, 0, All, 4, 19 * WEEK).await;
-        kill(&world, &[1]);
-        start(&world, &[1]).await;
-        assert_sum(&world, &[0, 1], 5).await;
-        assert!(has_tsm_file(&world, 1, &format!("data/{group}/")));
-        assert!(node(&world, 0).cores().view().current().live_group(group).is_none());
-    });
 }

@@ -304,9 +304,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 meta.last_forced_removal = 0;
             }
         }
-        Command::SkipIds { group } => {
-            if let Some(forgotten) = group.0.checked_sub(meta.last_shard_group_id).filter(|count| *count > 0)
-            {
+        Command::SkipIds { group, shard } => {
+            let groups = group.0.saturating_sub(meta.last_shard_group_id);
+            let forgotten = groups.max(shard.0.saturating_sub(meta.last_shard_id));
+            if forgotten > 0 {
                 recover::skip_ids(meta, forgotten);
             }
         }

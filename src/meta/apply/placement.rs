@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::data::{ShardGroupId, ShardId, Version};
-use tidemark_model::TimeRange;
+use tidemark_engine::data::{ShardGroupId, ShardId, Version, binary};
+use tidemark_model::{TimeRange, series_key};
 
 use super::access::policy_mut;
 use super::owners;
 use crate::command::{Command, GroupPlan, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
+use crate::feature::Feature;
 use crate::shard_group;
 
 /// Limit on the owners in one command, which keeps its log entry near 64 KiB. The leader adds the rest next.
@@ -97,6 +98,7 @@ pub(super) fn place_shard_group(
 ) -> Result<Outcome, MetaError> {
     let (epoch, nodes) = (meta.index, meta.placement_nodes());
     let (id, last_shard) = (ShardGroupId(meta.last_shard_group_id + 1), meta.last_shard_id);
+    let database_id = meta.database(database).map(|it| it.id).filter(|_| meta.supports(Feature::SkippedIds));
     let policy = policy_mut(meta, database, retention_policy)?;
     if let Some(group) = policy.group_at(timestamp) {
         return Ok(Outcome { id: group.id.0, ..Outcome::default() });
@@ -111,6 +113,10 @@ pub(super) fn place_shard_group(
     let (groups, TimeRange { start, end }) = (&mut policy.shard_groups, plan.time);
     let start = groups.last_live_until(timestamp).map_or(start, |previous| start.max(previous.end));
     let end = groups.live_after(timestamp).next().map_or(end, |next| end.min(next.start));
+    let fingerprint = database_id.map_or(0, |database_id| {
+        let owner = ((database_id, database.to_owned()), (policy.id, policy.name.clone()));
+        series_key::hash(&binary::encode(&(owner, ((start, end), (last_shard, plan.shards.len() as u64)))))
+    });
     groups.insert(Arc::new(ShardGroupInfo {
         id,
         start,
@@ -119,6 +125,7 @@ pub(super) fn place_shard_group(
         type_authority: plan.type_authority,
         shards: number_shards(plan.shards.clone(), last_shard + 1, epoch),
         last_delete: Version::default(),
+        fingerprint,
     }));
     meta.last_shard_group_id = id.0;
     meta.last_shard_id = last_shard + plan.shards.len() as u64;

@@ -95,6 +95,7 @@ fn take_group(bytes: &mut &[u8]) -> Result<Arc<ShardGroupInfo>, Malformed> {
         type_authority,
         shards,
         last_delete: Version::default(),
+        fingerprint: 0,
     }))
 }
 

@@ -40,6 +40,16 @@ pub(super) struct TaggedFields {
     buckets: Vec<PolicyBucket>,
     #[prost(uint64, tag = "6")]
     last_forced_removal: u64,
+    #[prost(message, repeated, tag = "7")]
+    fingerprints: Vec<GroupFingerprint>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct GroupFingerprint {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    #[prost(fixed64, tag = "2")]
+    fingerprint: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -150,18 +160,28 @@ impl Fields for TaggedFields {
             subscriptions: subscriptions.collect(),
             buckets: policies.filter_map(|policy| PolicyBucket::of(policy)).collect(),
             last_forced_removal: if knows(Feature::ForcedRemovals) { meta.last_forced_removal } else { 0 },
+            fingerprints: GroupFingerprint::all_of(meta).filter(|_| knows(Feature::SkippedIds)).collect(),
         }
     }
 
     fn into_restorable(self) -> Self {
         let Self { tokens, append_grants, mut series_limits, subscriptions, buckets, .. } = self;
         series_limits.iter_mut().for_each(|limit| limit.stops.clear());
-        Self { tokens, append_grants, series_limits, subscriptions, buckets, last_forced_removal: 0 }
+        Self { tokens, append_grants, series_limits, subscriptions, buckets, ..Self::default() }
     }
 
     fn add_to(self, meta: &mut ClusterMeta) -> Result<(), Malformed> {
-        let Self { tokens, append_grants, series_limits, subscriptions, buckets, last_forced_removal } = self;
+        let Self {
+            tokens,
+            append_grants,
+            series_limits,
+            subscriptions,
+            buckets,
+            last_forced_removal,
+            fingerprints,
+        } = self;
         meta.last_forced_removal = last_forced_removal;
+        GroupFingerprint::add_all_to(fingerprints, meta)?;
         let users = meta.users.edit().iter_mut().map(|user| (user.name.clone(), Arc::make_mut(user)));
         let (mut users, mut hashes) = (HashMap::<_, _>::from_iter(users), HashSet::new());
         for entry in tokens {
@@ -177,6 +197,28 @@ impl Fields for TaggedFields {
         series_limits.into_iter().try_for_each(|limit| limit.add_to(meta))?;
         PolicyBucket::add_all_to(buckets, meta)?;
         subscriptions.into_iter().try_for_each(|subscription| subscription.add_to(meta))
+    }
+}
+
+impl GroupFingerprint {
+    fn all_of(meta: &ClusterMeta) -> impl Iterator<Item = Self> {
+        let groups = meta.policies().flat_map(|policy| policy.shard_groups.iter());
+        groups.filter(|it| it.fingerprint != 0).map(|it| Self { group: it.id.0, fingerprint: it.fingerprint })
+    }
+
+    fn add_all_to(entries: Vec<Self>, meta: &mut ClusterMeta) -> Result<(), Malformed> {
+        let mut entries = HashMap::<_, _>::from_iter(entries.iter().map(|it| (it.group, it.fingerprint)));
+        let policies = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).retention_policies);
+        for groups in policies.map(|policy| &mut Arc::make_mut(policy).shard_groups) {
+            for id in Vec::from_iter(groups.iter().map(|group| group.id)) {
+                if let Some(fingerprint) = entries.remove(&id.0)
+                    && let Some(group) = groups.get_mut(id)
+                {
+                    group.fingerprint = fingerprint;
+                }
+            }
+        }
+        if entries.is_empty() { Ok(()) } else { Err(Malformed("fingerprint of an unknown shard group")) }
     }
 }
 

@@ -36,6 +36,7 @@ fn full_database() -> DatabaseInfo {
         type_authority: NodeId(2),
         shards: vec![ShardInfo { id: ShardId(24), epoch: 25, owners: owners.to_vec() }],
         last_delete: version(26),
+        fingerprint: 0,
     };
     let destinations = vec!["udp://h:1".into()];
     let policy = RetentionPolicyInfo {

@@ -188,7 +188,16 @@ format_3_struct!(RetentionPolicyInfo {
     write_limits,
     bucket
 });
-format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards; last_delete });
+format_3_struct!(ShardGroupInfo {
+    id,
+    start,
+    end,
+    deleted_at,
+    type_authority,
+    shards;
+    last_delete,
+    fingerprint
+});
 binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
@@ -438,7 +447,7 @@ binary_command! {
     94 => SetBucket { database, policy, bucket },
     95 => CreateTokenUser { name, admin, tokens },
     96 => ForgetForcedRemoval { index },
-    97 => SkipIds { group },
+    97 => SkipIds { group, shard },
 }
 
 #[cfg(test)]

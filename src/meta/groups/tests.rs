@@ -15,7 +15,16 @@ type Model = Vec<Arc<ShardGroupInfo>>;
 
 fn group(id: u64, start: i64, end: i64) -> Arc<ShardGroupInfo> {
     let (id, (deleted_at, type_authority, shards, last_delete)) = (ShardGroupId(id), Default::default());
-    Arc::new(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards, last_delete })
+    Arc::new(ShardGroupInfo {
+        id,
+        start,
+        end,
+        deleted_at,
+        type_authority,
+        shards,
+        last_delete,
+        fingerprint: 0,
+    })
 }
 
 fn create_database(meta: &mut ClusterMeta, name: &str) {

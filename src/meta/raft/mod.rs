@@ -39,7 +39,7 @@ use tidemark_runtime::{Priority, Runtime};
 use super::apply::placement;
 use super::lease::Grants;
 use super::store::{StartMode, Store};
-use super::{ClusterMeta, Command, MetaError, Outcome};
+use super::{ClusterMeta, Command, Feature, MetaError, Outcome};
 use driver::{Driver, Input};
 pub use proposals::PROPOSAL_TIMEOUT;
 use recovery::Recovery;
@@ -114,6 +114,8 @@ struct Shared {
     outwaited_removal: Cell<u64>,
     /// Has one reference for each placement that is being proposed, besides this one.
     placements: Rc<()>,
+    /// See [`MetaStore::set_used_ids`].
+    used_ids: Cell<(ShardGroupId, ShardId)>,
     member: Cell<u64>,
     incarnation: u64,
     /// The only nodes with which this node holds elections, or `None` for all.
@@ -153,6 +155,7 @@ impl MetaStore {
             grants: RefCell::new(Grants::new(runtime.monotonic_ns())),
             outwaited_removal: Cell::new(0),
             placements: Rc::default(),
+            used_ids: Cell::default(),
             member: Cell::new(state.raft_id),
             // The member id is stored only if the journal is new, and may then equal the incarnation.
             incarnation: member,
@@ -269,6 +272,14 @@ impl MetaStore {
         if command.feature_level() > self.current().feature_level {
             return ProposalResult { outcome: Err(MetaError::UpgradeIncomplete), index: 0 };
         }
+        let is_new_group =
+            matches!(command, Command::CreateShardGroup { .. } | Command::CreateShardGroupWithRange { .. });
+        if is_new_group
+            && let Some(skipped) = self.skip_used_ids().await
+            && skipped.outcome.is_err()
+        {
+            return skipped;
+        }
         for _ in 0..=REPLANS_MAX {
             let groups_ahead = Rc::strong_count(&self.shared.placements) as u64 - 1;
             let Some(planned) = placement::plan(&self.current(), &command, groups_ahead) else {
@@ -281,6 +292,27 @@ impl MetaStore {
             }
         }
         ProposalResult::unavailable(MetaError::Conflict)
+    }
+
+    /// Sets the last ids that this node has seen in use. Its metadata may lack them because it lags, or
+    /// because it was restored. [`Self::propose`] has them skipped before it creates a shard group.
+    pub fn set_used_ids(&self, group: ShardGroupId, shard: ShardId) {
+        self.shared.used_ids.set((group, shard));
+    }
+
+    /// Returns whether the metadata has yet to allocate one of the [used ids](Self::set_used_ids).
+    pub fn lacks_used_ids(&self) -> bool {
+        let ((group, shard), meta) = (self.shared.used_ids.get(), self.current());
+        group.0 > meta.last_shard_group_id || shard.0 > meta.last_shard_id
+    }
+
+    /// Proposes to skip the [used ids](Self::set_used_ids), unless that is needless or needs an upgrade.
+    pub async fn skip_used_ids(&self) -> Option<ProposalResult> {
+        let (group, shard) = self.shared.used_ids.get();
+        if !self.lacks_used_ids() || !self.current().supports(Feature::SkippedIds) {
+            return None;
+        }
+        Some(self.commit(Command::SkipIds { group, shard }).await)
     }
 
     async fn commit(&self, command: Command) -> ProposalResult {

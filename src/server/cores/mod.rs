@@ -43,6 +43,7 @@ pub(crate) mod schema_grants;
 pub(crate) mod series_watch;
 pub mod serve;
 pub(crate) mod service_problems;
+pub(crate) mod shard_record;
 pub mod start;
 mod time_bounds;
 mod type_resets;

@@ -23,6 +23,7 @@ use tidemark_engine::store::{
 };
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
+use tidemark_meta::known_shards::KnownShard;
 use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
 use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_runtime::{LocalFuture, PlainError, Priority, Runtime, SharedAtomics};
@@ -33,6 +34,7 @@ use super::serve::{
     log_field_corruption, log_file_cleanup_problem, propagate_read_only, run_background_work,
     run_mailbox_loop,
 };
+use super::shard_record::ShardRecord;
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
 /// Everything needed to start a core. Sent to the core's thread.
@@ -83,6 +85,8 @@ pub struct InitialState {
     pub has_lost_data: bool,
     /// The replicas whose rows must be kept although a recovered cluster does not list them.
     pub retained: BTreeSet<(ShardGroupId, ShardId)>,
+    /// The shards in the node's record whose ids `cluster_meta` has yet to allocate.
+    pub later_shards: Vec<KnownShard>,
 }
 
 /// The channels that distribute the [`InitialState`].
@@ -198,7 +202,7 @@ pub(crate) async fn open<D: Disk>(
             let _ = sender.send(initial.clone());
         }
     }
-    let InitialState { node, cluster_meta, is_current, has_lost_data, retained } =
+    let InitialState { node, cluster_meta, is_current, has_lost_data, retained, later_shards } =
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
@@ -246,7 +250,9 @@ pub(crate) async fn open<D: Disk>(
     server.update_replicas(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
-        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta_store.updates()));
+        let record = ShardRecord::start(&runtime, disk.clone(), Arc::clone(&cluster_meta), later_shards);
+        let (groups, updates) = (retained.iter().map(|(group, _)| *group).collect(), meta_store.updates());
+        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), record, groups, updates));
         runtime.spawn(Priority::Control, fence_on_meta_failure(cores.clone(), meta_store.failure()));
     }
     let (connection_sender, connections) = flume::unbounded();

@@ -196,6 +196,7 @@ mod tests {
                 deleted_at: (!is_live).then_some(1),
                 type_authority: NodeId(1),
                 last_delete: Version::default(),
+                fingerprint: 0,
                 shards: shards.iter().map(shard).collect(),
             })
         };

@@ -118,6 +118,7 @@ impl Backend for FakeBackend {
             deleted_at: None,
             type_authority: NodeId(1),
             last_delete: Version::default(),
+            fingerprint: 0,
             shards: (0..4).map(shard).collect(),
         }));
         database.retention_policies[at] = Arc::new(updated_policy);

@@ -28,6 +28,7 @@ pub(crate) fn group() -> ShardGroupInfo {
         type_authority: owner.node,
         shards: vec![ShardInfo { id: ShardId(1), epoch: 0, owners: vec![owner] }],
         last_delete: Default::default(),
+        fingerprint: 0,
     }
 }
 

@@ -70,6 +70,7 @@ fn metadata() -> ClusterMeta {
             deleted_at: None,
             type_authority: NodeId(1),
             last_delete: Version::default(),
+            fingerprint: 0,
             shards: vec![ShardInfo { id: ShardId(id), epoch: 0, owners: Vec::new() }],
         }));
     }

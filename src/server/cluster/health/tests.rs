@@ -33,6 +33,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         type_authority: NodeId(1),
         shards: vec![ShardInfo { id: ShardId(1), epoch: index, owners: owners.collect() }],
         last_delete: Version::default(),
+        fingerprint: 0,
     };
     let policy = RetentionPolicyInfo {
         id: RetentionPolicyId(1),

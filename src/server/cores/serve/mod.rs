@@ -24,11 +24,12 @@ mod server;
 mod services;
 mod stall;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
 use tidemark_engine::Error;
-use tidemark_engine::data::{NodeId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::store::Store;
 use tidemark_meta::MetaUpdate;
@@ -39,6 +40,7 @@ use tidemark_runtime::Runtime;
 use super::calls::serve_call;
 use super::handle::RequestHandler;
 use super::message::Message;
+use super::shard_record::ShardRecord;
 use super::{CoreRequest, Cores};
 
 pub(super) use background::{log_field_corruption, log_file_cleanup_problem, run_background_work};
@@ -100,7 +102,12 @@ pub(super) async fn fence_on_meta_failure(cores: Cores, failure: impl Future<Out
 
 /// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its
 /// own task on core 0, so that a cancelled caller cannot interrupt it.
-pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flume::Receiver<MetaUpdate>) {
+pub(super) async fn follow_metadata<D: Disk>(
+    server: Rc<Server<D>>,
+    record: ShardRecord,
+    retained_groups: BTreeSet<ShardGroupId>,
+    updates: flume::Receiver<MetaUpdate>,
+) {
     while let Ok(MetaUpdate { mut meta, mut dropped_shards }) = updates.recv_async().await {
         for newer in updates.drain() {
             meta = newer.meta;
@@ -112,6 +119,16 @@ pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flu
                 .cores
                 .fence_as_removed(meta.topology.was_decommissioned(NodeId(server.cores.node())));
         }
+        if let Err(error) = record.admit(&meta).await {
+            return server.cores.fence(error.to_string());
+        }
+        // A retained shard may only share its id with a dropped one that this node has never seen live.
+        let installed = server.cores.view().current();
+        dropped_shards.retain(|(group, shard)| {
+            !retained_groups.contains(group)
+                || installed.live_group(*group).is_some_and(|group| group.shard(*shard).is_some())
+        });
+        drop(installed);
         server.install_metadata(meta).await;
         if !dropped_shards.is_empty() {
             let dropped = dropped_shards.into_iter().map(|(group, shard)| ShardRef { shard, group });

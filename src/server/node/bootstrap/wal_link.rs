@@ -11,6 +11,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use futures_lite::future::block_on;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::journal::remove_journal;
+use tidemark_meta::known_shards;
 use tidemark_runtime::{ErrorContext, PlainError};
 
 use crate::cores::arrivals;
@@ -80,8 +84,8 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Plai
     std::os::unix::fs::symlink(&wal, link).map_err(|error| with_path(error).into())
 }
 
-/// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label, which the
-/// server creates again in the new directory, and the record of [`arrivals`].
+/// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label and the
+/// list of shards, which the server creates again in the new directory, and the record of [`arrivals`].
 fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -89,6 +93,9 @@ fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
         if [LABEL_PREFIX, arrivals::PREFIX].iter().any(|it| name.as_bytes().starts_with(it.as_bytes())) {
             fs::read_dir(entry.path())?.try_for_each(|mark| fs::remove_dir(mark?.path()))?;
             fs::remove_dir(entry.path())?;
+        } else if name == known_shards::WAL_ENTRY {
+            let removal = block_on(remove_journal(&BlockingDisk::new(dir), known_shards::WAL_ENTRY));
+            removal.map_err(|error| io::Error::other(error.to_string()))?;
         }
     }
     fs::remove_dir(dir)
@@ -186,6 +193,8 @@ fn write_stamps(data: &Path, wal: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::journal::{Journal, JournalOptions};
+
     use super::*;
 
     #[test]
@@ -196,6 +205,12 @@ mod tests {
         for name in ["old/0", "new", "wal/0", "wal/tidemark-node-01", "wal/tidemark-arrival-7"] {
             fs::create_dir_all(path(name)).unwrap();
         }
+        block_on(async {
+            let (disk, options) = (BlockingDisk::new(dir.path()), JournalOptions::without_preallocation());
+            let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
+            journal.append(&known_shards::encode_record(1, &[])).await
+        })
+        .unwrap();
         // Move the WAL from the data directory to another disk.
         assert!(link_wal(&link, &path("new"), false).unwrap_err().to_string().contains("move its contents"));
         fs::rename(link.join("0"), path("new/0")).unwrap();

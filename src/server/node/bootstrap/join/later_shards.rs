@@ -1,22 +1,51 @@
 //! Protects the shards that a node has got since the time of a restored meta directory.
 //!
-//! Startup would delete the ones that the metadata places elsewhere, and new shard groups would take over the
-//! ones whose ids it has yet to allocate. So the shards are [`retained`], and their ids are skipped.
+//! Startup would delete the ones that the metadata places elsewhere, and new shards would take over the ones
+//! whose ids it has yet to allocate. So the shards are [`retained`], and their ids are skipped.
 
 use std::time::Duration;
 
+use hashbrown::HashSet;
 use tidemark_engine::Result;
-use tidemark_engine::data::{NodeId, ShardGroupId};
-use tidemark_engine::disk::Disk;
-use tidemark_meta::{Command, MetaStore};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::disk::{Claim, Disk};
+use tidemark_meta::MetaStore;
+use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::observe::Observation;
 use super::retained;
 use crate::cores::arrivals;
 
-/// Short, because a write that creates a shard group first can take a forgotten id.
+/// Short, because another node that creates a shard group first can take a forgotten id.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Holds an empty directory `GROUP_SHARD` with the last ids of a meta directory that lacked later shards.
+const LAST_KNOWN: &str = "last-known-ids";
+
+/// Saves what [`protect`] needs, because catching up erases it, and the node may stop in between.
+pub(super) async fn save_evidence<D: Disk>(disk: &D, found: &Observation) -> Result<()> {
+    if found.has_later_replica {
+        retained::set_pending(disk).await?;
+    }
+    if found.later_group.is_some() || found.has_later_shard {
+        let (group, shard) = found.last_known;
+        let marker = format!("{LAST_KNOWN}/{group}_{shard}");
+        // A node that only lags must start on a full disk.
+        if let Err(error) = disk.with_claim(Some(Claim::NodeState)).create_dir_all(&marker).await {
+            tracing::warn!(%error, "failed to record that the metadata lacks some of this node's shards");
+        }
+    }
+    Ok(())
+}
+
+async fn saved_ids<D: Disk>(disk: &D) -> Result<Vec<(ShardGroupId, ShardId)>> {
+    let parse = |name: &str| {
+        let (group, shard) = name.split_once('_')?;
+        Some((ShardGroupId(group.parse().ok()?), ShardId(shard.parse().ok()?)))
+    };
+    Ok(disk.list(LAST_KNOWN).await?.iter().filter_map(|entry| parse(&entry.name)).collect())
+}
 
 /// Runs before the stores open, once the node has caught up as far as it will. `is_current` is whether the
 /// metadata is known to be up to date.
@@ -29,30 +58,50 @@ pub(super) async fn protect<D: Disk>(
     is_current: bool,
 ) -> Result<()> {
     let meta = store.current();
-    if found.later_group.is_some() || retained::is_pending(disk).await? {
-        retained::keep_unlisted(disk, &meta, node, found.last_known).await?;
+    let known = known_shards::read(disk, meta.cluster_id).await;
+    let displaced = known_shards::displaced(&known, &meta);
+    let saved = saved_ids(disk).await?;
+    let last_known = saved.iter().copied().fold(found.last_known, Ord::min);
+    let mut forgotten = HashSet::<_>::from_iter(known.into_iter().filter(|it| it.shard > last_known.1));
+    for live in KnownShard::all_of(&meta) {
+        forgotten.remove(&live);
+    }
+    let has_later_group = found.later_group.is_some() || last_known != found.last_known;
+    if has_later_group || !forgotten.is_empty() || retained::is_pending(disk).await? {
+        retained::keep_unlisted(disk, &meta, node, last_known).await?;
+    }
+    // The files of displaced shards must outlive a drop of the shards that took their ids.
+    retained::keep(disk, displaced.iter().map(|it| (it.group, it.shard)).collect()).await?;
+    for (group, shard) in saved {
+        disk.remove_dir(&format!("{LAST_KNOWN}/{group}_{shard}")).await?;
+    }
+    if !displaced.is_empty() {
+        // The node refuses to start.
+        return Ok(());
     }
     if is_current && let Err(error) = retained::release_listed(disk, &meta, node).await {
         tracing::warn!(%error, "failed to update the retained shards; the next startup tries again");
     }
-    if let Some(group) = found.later_group.filter(|group| group.0 > meta.last_shard_group_id) {
-        // Otherwise the node may only be lagging: it stores field types even for groups that it lacks.
+    let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
+    store.set_used_ids(group, forgotten.iter().map(|it| it.shard).max().unwrap_or(ShardId(0)));
+    if store.lacks_used_ids() {
+        // Otherwise the node may only be lagging.
         if is_current {
             tracing::error!(
                 "the metadata is older than the data directory, so some shards belong to no database: mount \
                  the current meta.dir, or save them with `tidemarkd inspect export -unlisted DATABASE`"
             );
-            store.propose(Command::SkipIds { group }).await;
+            store.skip_used_ids().await;
         }
-        runtime.spawn(Priority::Control, skip_ids(runtime.clone(), store.clone(), group));
+        runtime.spawn(Priority::Control, skip_ids(runtime.clone(), store.clone()));
     }
     arrivals::forget_after(disk, meta.index).await
 }
 
-/// Tries until the metadata is past `group`. That needs a majority, and the feature level of the command.
-async fn skip_ids(runtime: Runtime, store: MetaStore, group: ShardGroupId) {
-    while store.current().last_shard_group_id < group.0 && store.fatal_error().is_none() {
-        store.propose(Command::SkipIds { group }).await;
+/// Tries until the metadata is past the used ids. That needs a majority, and the command's feature level.
+async fn skip_ids(runtime: Runtime, store: MetaStore) {
+    while store.lacks_used_ids() && store.fatal_error().is_none() {
+        store.skip_used_ids().await;
         runtime.sleep(RETRY_INTERVAL).await;
     }
 }

@@ -25,7 +25,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_meta::store::recover::is_marked_removed;
 use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
-    NodeInfo, RaftTransport, Registration, StartMode,
+    NodeInfo, RaftTransport, Registration, StartMode, known_shards,
 };
 use tidemark_runtime::{PlainError, Priority, Runtime};
 
@@ -37,7 +37,7 @@ use self::seeds::{Admission, Seeds};
 use super::identity::Identity;
 use crate::cluster::Nodes;
 use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
-use crate::cores::{losses, start};
+use crate::cores::{losses, shard_record, start};
 
 /// Time limit for joining without progress. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,7 +155,10 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
-    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained }))
+    let mut later_shards = known_shards::read(data_disk, cluster_meta.cluster_id).await;
+    shard_record::check(&later_shards, &cluster_meta)?;
+    later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
+    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained, later_shards }))
 }
 
 /// The result of carrying out an [`Action`].
@@ -183,9 +186,7 @@ impl<D: Disk> Startup<'_, D> {
         // The last process adopted a new member ID, and stopped before it had caught up.
         let is_unlisted = !meta.current().members.iter().any(|info| info.member == member);
         let is_member = matches!(action, Action::ResumeMember | Action::ReadmitWithoutData);
-        if self.found.has_later_replica {
-            retained::set_pending(self.disk).await.map_err(PlainError::new)?;
-        }
+        later_shards::save_evidence(self.disk, &self.found).await.map_err(PlainError::new)?;
         if is_member && peers.is_some() {
             meta.restrict_elections(Some(Vec::new()));
             if self.found.is_meta_outdated || self.found.has_later_replica {

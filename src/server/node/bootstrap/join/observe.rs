@@ -8,7 +8,7 @@
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
-use tidemark_meta::{MemberInfo, MetaStore};
+use tidemark_meta::{MemberInfo, MetaStore, known_shards};
 use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
@@ -45,6 +45,8 @@ pub(super) struct Observation {
     pub has_later_replica: bool,
     /// The last shard group on disk, if the meta directory does not know it: it lags, or was restored.
     pub later_group: Option<ShardGroupId>,
+    /// Whether the node's record has a shard that the meta directory does not know.
+    pub has_later_shard: bool,
     /// The last ids that the meta directory has allocated.
     pub last_known: (ShardGroupId, ShardId),
 }
@@ -114,6 +116,10 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
+        has_later_shard: known_shards::read(disk, metadata.cluster_id)
+            .await
+            .last()
+            .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
         last_known: (ShardGroupId(metadata.last_shard_group_id), ShardId(metadata.last_shard_id)),
         has_later_replica: has_data
             && owner.is_some()

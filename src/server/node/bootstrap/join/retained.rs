@@ -132,6 +132,11 @@ async fn retain_unlisted<D: Disk>(
     for (group, shard, _) in meta.shards_on(node) {
         shards.remove(&(group.id, shard.id));
     }
+    keep(disk, shards).await
+}
+
+pub(super) async fn keep<D: Disk>(disk: &D, mut shards: BTreeSet<Shard>) -> Result<()> {
+    shards = &shards - &load(disk).await?;
     if !shards.is_empty() {
         tracing::warn!(
             shards = shards.len(),

@@ -107,7 +107,16 @@ fn metadata_with_wide_groups(owners: [u64; 2]) -> Arc<ClusterMeta> {
         let shard = |at| ShardInfo { id: ShardId(100 * id + at), epoch: 1, owners: owners.clone() };
         let (shards, type_authority) = ((0..16).map(shard).collect(), NodeId(owner));
         let (id, last_delete) = (ShardGroupId(id), Version::default());
-        Arc::new(ShardGroupInfo { id, start, end, deleted_at: None, type_authority, last_delete, shards })
+        Arc::new(ShardGroupInfo {
+            id,
+            start,
+            end,
+            deleted_at: None,
+            type_authority,
+            last_delete,
+            shards,
+            fingerprint: 0,
+        })
     });
     policy.shard_groups = groups.into_iter().collect();
     Arc::new(meta)

@@ -33,6 +33,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         deleted_at: None,
         type_authority: NodeId(authority),
         last_delete: Version::default(),
+        fingerprint: 0,
         shards: vec![ShardInfo {
             id: Default::default(),
             epoch: 1,

@@ -1,0 +1,93 @@
+//! A node's own record of the shards in its metadata, which outlives a restore of the meta directory.
+//!
+//! Restored metadata allocates ids a second time. The record tells a node which ids to have skipped, and
+//! whether the cluster has already given one to another shard. There is a copy in the data directory and one
+//! beside the WALs, because either may be restored too.
+
+use std::collections::BTreeSet;
+
+use hashbrown::HashMap;
+use tidemark_engine::data::binary::{self, Malformed};
+use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{Corruption, JournalOptions, Replay};
+use tidemark_engine::{Error, Result, binary_struct};
+
+use crate::{ClusterMeta, ShardGroupInfo};
+
+/// The name of the copy in the WAL directory.
+pub const WAL_ENTRY: &str = "tidemark-shards";
+
+/// The two journals, relative to the data directory. A record is a cluster id and a list of [`KnownShard`]s.
+pub const DIRS: [&str; 2] = ["known-shards", "wal/tidemark-shards"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KnownShard {
+    pub shard: ShardId,
+    pub group: ShardGroupId,
+    /// The fingerprint of the group, plus the shard's position in it.
+    fingerprint: u64,
+}
+
+binary_struct!(KnownShard { shard, group, fingerprint });
+
+impl KnownShard {
+    pub fn of_group(group: &ShardGroupInfo) -> impl Iterator<Item = Self> {
+        group.shards.iter().zip(0..).map(|(shard, position)| Self {
+            shard: shard.id,
+            group: group.id,
+            fingerprint: group.fingerprint.wrapping_add(position),
+        })
+    }
+
+    /// Returns the live shards.
+    pub fn all_of(meta: &ClusterMeta) -> impl Iterator<Item = Self> {
+        meta.policies().flat_map(|policy| policy.live_groups()).flat_map(|group| Self::of_group(group))
+    }
+}
+
+pub fn encode_record(cluster: u64, shards: &[KnownShard]) -> Vec<u8> {
+    binary::encode(&(cluster, shards.to_vec()))
+}
+
+/// Returns what either copy knows of `cluster`, sorted by shard. An unreadable copy is only logged, because
+/// the server replaces it.
+pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
+    let mut shards = BTreeSet::new();
+    for dir in DIRS {
+        if let Err(error) = read_copy(disk, dir, cluster, &mut shards).await {
+            tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
+        }
+    }
+    Vec::from_iter(shards)
+}
+
+async fn read_copy<D: Disk>(
+    disk: &D,
+    dir: &str,
+    cluster: u64,
+    shards: &mut BTreeSet<KnownShard>,
+) -> Result<()> {
+    if disk.list(dir).await?.is_empty() {
+        return Ok(());
+    }
+    let mut replay = Replay::open(disk.clone(), dir, JournalOptions::without_preallocation()).await?;
+    while let Some(record) = replay.next().await? {
+        let offset = record.sequence;
+        let malformed = |Malformed(what)| Error::Corrupted { file: dir.into(), offset, what: what.into() };
+        let (owner, list): (u64, Vec<KnownShard>) = binary::decode_exact(record.body).map_err(malformed)?;
+        shards.extend(list.into_iter().filter(|_| owner == cluster));
+    }
+    replay.report().corruptions.first().map_or(Ok(()), |Corruption { file, offset, reason, .. }| {
+        Err(Error::Corrupted { file: file.clone(), offset: *offset, what: reason.to_string() })
+    })
+}
+
+/// Returns the shards of `known` whose ids `meta` has given to other shards.
+pub fn displaced(known: &[KnownShard], meta: &ClusterMeta) -> Vec<KnownShard> {
+    if known.is_empty() {
+        return Vec::new();
+    }
+    let live = HashMap::<_, _>::from_iter(KnownShard::all_of(meta).map(|it| (it.shard, it)));
+    Vec::from_iter(known.iter().copied().filter(|it| live.get(&it.shard).is_some_and(|live| live != it)))
+}

@@ -1,0 +1,158 @@
+//! Keeps the node's [record of shards](known_shards) up to date, and checks new metadata against it.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark_engine::Result;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_runtime::{PlainError, Priority, Runtime};
+
+/// How long new shards wait to be recorded before they take writes. A node must follow its metadata even on
+/// a disk that is full or hangs.
+const RECORD_TIMEOUT: Duration = Duration::from_millis(250);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Each append takes a whole block, so a journal is rewritten after this many.
+const APPENDS_MAX: usize = 256;
+
+const SHARDS_PER_RECORD: usize = 16_384;
+
+/// Fails if `meta` would make this node serve the files of one of `known` as those of another shard.
+pub(crate) fn check(known: &[KnownShard], meta: &ClusterMeta) -> std::result::Result<(), PlainError> {
+    let Some(KnownShard { shard, .. }) = known_shards::displaced(known, meta).pop() else { return Ok(()) };
+    Err(format!(
+        "the cluster's metadata was restored from an older copy, and has given the id of shard {shard} to \
+         another shard: stop this node, save its points with `tidemarkd inspect export`, once with and once \
+         without `-unlisted DATABASE`, and then replace the node"
+    )
+    .into())
+}
+
+/// What the journals must hold.
+struct Wanted {
+    meta: Arc<ClusterMeta>,
+    /// The recorded shards whose ids `meta` has yet to allocate.
+    later: Vec<KnownShard>,
+}
+
+pub(super) struct ShardRecord {
+    runtime: Runtime,
+    wanted: Rc<RefCell<Wanted>>,
+    /// The writer drops each request once it has tried to record [`Self::wanted`].
+    requests: flume::Sender<flume::Sender<()>>,
+}
+
+impl ShardRecord {
+    /// `later` is as in [`Wanted`].
+    pub(super) fn start<D: Disk>(
+        runtime: &Runtime,
+        disk: D,
+        meta: Arc<ClusterMeta>,
+        later: Vec<KnownShard>,
+    ) -> Self {
+        let (wanted, (requests, receiver)) =
+            (Rc::new(RefCell::new(Wanted { meta, later })), flume::unbounded());
+        runtime.spawn(Priority::Control, write(runtime.clone(), disk, Rc::clone(&wanted), receiver));
+        Self { runtime: runtime.clone(), wanted, requests }
+    }
+
+    /// Records the new shards of `meta`. After an error, the node must not install it.
+    pub(super) async fn admit(&self, meta: &Arc<ClusterMeta>) -> std::result::Result<(), PlainError> {
+        {
+            let mut wanted = self.wanted.borrow_mut();
+            if meta.last_shard_id == wanted.meta.last_shard_id {
+                return Ok(());
+            }
+            check(&wanted.later, meta)?;
+            wanted.later.retain(|it| it.shard.0 > meta.last_shard_id);
+            wanted.meta = Arc::clone(meta);
+        }
+        let (request, done) = flume::bounded(1);
+        let _ = self.requests.send(request);
+        self.runtime.timeout(RECORD_TIMEOUT, done.recv_async()).await;
+        Ok(())
+    }
+}
+
+async fn write<D: Disk>(
+    runtime: Runtime,
+    disk: D,
+    wanted: Rc<RefCell<Wanted>>,
+    requests: flume::Receiver<flume::Sender<()>>,
+) {
+    let [mut first, mut second] =
+        known_shards::DIRS.map(|dir| Writer { disk: disk.clone(), dir, open: None });
+    let (mut waiting, mut has_failed) = (Vec::new(), false);
+    loop {
+        waiting.extend(requests.drain());
+        let (meta, later) = (Arc::clone(&wanted.borrow().meta), wanted.borrow().later.clone());
+        let results = zip(first.record(&meta, &later), second.record(&meta, &later)).await;
+        waiting.clear();
+        let result = results.0.and(results.1);
+        if let Err(error) = &result
+            && !has_failed
+        {
+            tracing::warn!(%error, "failed to update this node's list of shards; it tries again");
+        }
+        has_failed = result.is_err();
+        let request = match has_failed {
+            true => runtime.timeout(RETRY_INTERVAL, requests.recv_async()).await,
+            false => Some(requests.recv_async().await),
+        };
+        let Ok(request) = request.transpose() else { return };
+        waiting.extend(request);
+    }
+}
+
+/// Writes one copy of the record.
+struct Writer<D: Disk> {
+    disk: D,
+    dir: &'static str,
+    /// `None` at first and after an error.
+    open: Option<OpenJournal<D>>,
+}
+
+struct OpenJournal<D: Disk> {
+    journal: Journal<D>,
+    /// The metadata whose shards it has.
+    meta: Arc<ClusterMeta>,
+    appends: usize,
+}
+
+impl<D: Disk> Writer<D> {
+    async fn record(&mut self, meta: &Arc<ClusterMeta>, later: &[KnownShard]) -> Result<()> {
+        if meta.last_shard_id == 0 && later.is_empty() {
+            return Ok(());
+        }
+        let encode = |shards: Vec<KnownShard>| {
+            let lists = shards.chunks(SHARDS_PER_RECORD);
+            Vec::from_iter(lists.map(|list| known_shards::encode_record(meta.cluster_id, list)))
+        };
+        let (journal, appends) = match self.open.take().filter(|open| open.appends < APPENDS_MAX) {
+            Some(OpenJournal { journal, meta: older, appends }) => {
+                let changes = meta.groups_changed_since(&older);
+                let shards = changes.iter().filter_map(|it| it.new).flat_map(|it| KnownShard::of_group(it));
+                for record in encode(shards.filter(|it| it.shard.0 > older.last_shard_id).collect()) {
+                    journal.append(&record).await?;
+                }
+                (journal, appends + 1)
+            }
+            None => {
+                let options = JournalOptions::without_preallocation();
+                let (journal, _) = Journal::open(self.disk.clone(), self.dir, options, |_, _| Ok(())).await?;
+                let records = encode(KnownShard::all_of(meta).chain(later.iter().copied()).collect());
+                journal.rewrite(&Vec::from_iter(records.iter().map(Vec::as_slice))).await?;
+                (journal, 0)
+            }
+        };
+        self.open = Some(OpenJournal { journal, meta: Arc::clone(meta), appends });
+        Ok(())
+    }
+}
