@@ -200,8 +200,9 @@ pub struct InspectArgs {
     /// With `export`: compress the output with gzip.
     #[arg(long)]
     pub compressed: bool,
-    /// With `export`: write only the shard files that are not in the metadata, as after restoring an older
-    /// meta directory. They go into a database of this name, with a retention policy for each shard group.
+    /// With `export`: write only the shards that the metadata does not list for this node, as after restoring
+    /// an older meta directory. They go into a database of this name, with a retention policy for each shard
+    /// group.
     #[arg(long, value_name = "DATABASE")]
     pub unlisted: Option<String>,
 }

@@ -5,6 +5,7 @@
 //! file are exported, oldest file first, so importing the lines in order leaves the newest values. A server's
 //! WALs are replayed into temporary files beforehand.
 
+use std::collections::HashMap;
 use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -16,6 +17,7 @@ use tidemark_cli::errln;
 use tidemark_cli::server::InspectArgs;
 use tidemark_engine::codec::Format;
 use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_engine::data::ShardRef;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_shell::export::{policy_statement, write_context};
@@ -40,10 +42,17 @@ pub(crate) fn run(layout: &mut DataLayout, args: &InspectArgs) -> Result<bool> {
         return Err("-unlisted cannot select a database or policy, because such shards belong to none".into());
     }
     let scratch = TempDir::new()?;
-    if !layout.is_backup() {
-        wal::replay_into_overlay(layout, scratch.path())?;
+    let is_unlisted = args.unlisted.is_some().then(|| unlisted_filter(layout));
+    match is_unlisted.clone() {
+        _ if layout.is_backup() => {}
+        None => wal::replay_into_overlay(layout, scratch.path())?,
+        Some(is_unlisted) => wal::replay_shards_into_overlay(layout, scratch.path(), is_unlisted)?,
     }
-    let shards = layout.shards()?;
+    let mut shards = layout.shards()?;
+    if let Some(is_unlisted) = is_unlisted {
+        shards.retain(|shard| is_unlisted(shard.id));
+        shards.sort_by_key(|shard| shard.id.group);
+    }
     let mut file = match args.path.as_deref().filter(|path| *path != Path::new("-")) {
         None => ExportFile::stdout(),
         Some(path) => ExportFile::create(path).map_err(failed_to("create", path))?,
@@ -65,6 +74,14 @@ pub(crate) fn run(layout: &mut DataLayout, args: &InspectArgs) -> Result<bool> {
     drop(out);
     ignore_broken_pipe(written.and_then(|()| commit(file, &layout.corruptions)))?;
     Ok(layout.corruptions.is_empty())
+}
+
+/// Returns a test for whether the metadata lacks a shard, or places it only on other nodes.
+fn unlisted_filter(layout: &DataLayout) -> impl Fn(ShardRef) -> bool + Clone + use<> {
+    let shards = layout.metadata.live_shards();
+    let own = shards.filter(|(_, shard)| layout.node.is_none_or(|node| shard.owner(node).is_some()));
+    let listed = HashMap::<_, _>::from_iter(own.map(|(group, shard)| (shard.id, group.id)));
+    move |id| listed.get(&id.shard) != Some(&id.group)
 }
 
 /// Finishes the output file. An export that found corruption does not replace an earlier export at the same
@@ -115,8 +132,8 @@ fn export_all(
     Ok(())
 }
 
-/// Exports the shards that are not in the metadata. Groups get policies of their own, because nothing says
-/// which of them belong together.
+/// Exports `shards`, which are sorted by group, into `database`. Groups get policies of their own, because
+/// nothing says which of them belong together.
 fn export_unlisted(
     layout: &DataLayout,
     shards: &[Shard<'_>],
@@ -124,9 +141,8 @@ fn export_unlisted(
     scratch: &TempDir,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let unlisted = Vec::from_iter(shards.iter().filter(|shard| shard.group.is_none()));
-    let groups = || unlisted.chunk_by(|a, b| a.id.group == b.id.group);
-    let policy = |group: &[&Shard<'_>]| format!("group_{}", group[0].id.group);
+    let groups = || shards.chunk_by(|a, b| a.id.group == b.id.group);
+    let policy = |group: &[Shard<'_>]| format!("group_{}", group[0].id.group);
     writeln!(out, "# DDL\nCREATE DATABASE {}", quote_ident(database))?;
     for group in groups() {
         writeln!(out, "{}", policy_statement(database, &policy(group), "0s", "1", "168h0m0s", false))?;

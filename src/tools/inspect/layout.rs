@@ -9,12 +9,12 @@ use futures_lite::future::block_on;
 use tidemark_cli::errln;
 use tidemark_cli::server::{InspectArgs, SnapshotChoice, config_file};
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
-use tidemark_engine::data::{ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_meta::ClusterMeta;
 use tidemark_meta::identity::Identity;
 use tidemark_meta::store::offline;
+use tidemark_meta::{ClusterMeta, known_shards};
 
 use super::output::CorruptionLog;
 use super::rows::TolerantReader;
@@ -37,6 +37,8 @@ pub(crate) struct DataLayout {
     /// Lists only the databases and retention policies in `scope`.
     pub metadata: Arc<ClusterMeta>,
     pub corruptions: CorruptionLog,
+    /// The node that the directories belong to, if they name one.
+    pub node: Option<NodeId>,
     scope: Scope,
     /// A message for each shard that a snapshot lacks, or has only in part.
     shortfalls: BTreeMap<ShardId, String>,
@@ -132,6 +134,7 @@ impl DataLayout {
             disk: BlockingDisk::new(checkout.path()),
             metadata: Arc::new(meta),
             corruptions: CorruptionLog::new(checkout.path()),
+            node: None,
             scope: request.scope,
             shortfalls,
             _lock: None,
@@ -154,11 +157,13 @@ impl DataLayout {
         {
             corruptions.report(format!("{} has no WAL; mount its disks", dir.display()));
         }
+        let metadata = without_displacing_groups(&disk, stored.meta);
         Ok(Self {
             location: dir.to_owned(),
             disk,
-            metadata: stored.meta,
+            metadata,
             corruptions,
+            node: identity.map(|it| it.node).filter(|node| node.0 != 0),
             scope,
             shortfalls: BTreeMap::new(),
             _lock: lock,
@@ -214,4 +219,17 @@ impl DataLayout {
     pub(crate) fn open_file(&self, shard: &Shard<'_>, file: &FileEntry) -> Option<TolerantReader<'_>> {
         TolerantReader::open(&self.disk, &file_key(shard.id, file.id), &self.corruptions)
     }
+}
+
+/// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
+fn without_displacing_groups(disk: &BlockingDisk, mut meta: Arc<ClusterMeta>) -> Arc<ClusterMeta> {
+    let displaced = known_shards::displaced(&block_on(known_shards::read(disk, meta.cluster_id)), &meta);
+    let groups = BTreeSet::from_iter(displaced.iter().map(|it| it.group));
+    if !groups.is_empty() {
+        let databases = Arc::make_mut(&mut meta).databases.iter_mut();
+        for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {
+            Arc::make_mut(policy).shard_groups.retain(|group| !groups.contains(&group.id));
+        }
+    }
+    meta
 }

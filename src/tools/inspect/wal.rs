@@ -2,7 +2,7 @@
 //! rows and late writes have the same effect as in a restart. The server's directory is not modified: all
 //! changes go to an overlay, a temporary directory whose files take precedence over the server's.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -24,19 +24,19 @@ const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
 /// Segment size of the new WAL, which receives no writes.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. `cluster_node`
-/// is as in [`StoreOptions`].
+/// Replays the WAL entries of the wanted shards into TSM files and returns any corruption found.
+/// `cluster_node` is as in [`StoreOptions`].
 async fn replay(
     disk: &BlockingDisk,
     wals: Vec<u64>,
-    shards: HashSet<u64>,
+    is_wanted: impl Fn(ShardRef) -> bool + 'static,
     cluster_node: Option<u64>,
 ) -> tidemark_engine::Result<Vec<Corruption>> {
     // A store with a new WAL id flushes the contents of all earlier WALs while it opens.
     let new_wal_id = wals.last().map_or(0, |last| last + 1);
     let options = StoreOptions {
         wal_ids_replayed: wals,
-        placement: Rc::new(move |shard: ShardRef| match shards.contains(&shard.shard.0) {
+        placement: Rc::new(move |shard: ShardRef| match is_wanted(shard) {
             true => Placement::Here,
             false => Placement::Gone,
         }),
@@ -51,26 +51,34 @@ async fn replay(
 
 /// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in `overlay_dir`.
 pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -> Result<()> {
+    let live = layout.metadata.live_shards().map(|(group, shard)| (shard.id, group.id));
+    let live = HashMap::<_, _>::from_iter(live);
+    replay_shards_into_overlay(layout, overlay_dir, move |id| live.get(&id.shard) == Some(&id.group))
+}
+
+/// Like [`replay_into_overlay`], but for any shards, whether or not the metadata has them.
+pub(super) fn replay_shards_into_overlay(
+    layout: &mut DataLayout,
+    overlay_dir: &Path,
+    is_wanted: impl Fn(ShardRef) -> bool + 'static,
+) -> Result<()> {
     let wals = layout.numeric_entries("wal")?;
     if wals.is_empty() {
         return Ok(());
     }
     let original_disk = layout.disk.clone();
     layout.disk = layout.disk.with_overlay(overlay_dir);
-    let mut shards = HashSet::new();
-    for (group, shard) in layout.metadata.live_shards() {
-        let id = ShardRef { group: group.id, shard: shard.id };
+    for id in layout.shards()?.iter().map(|shard| shard.id).filter(|id| is_wanted(*id)) {
         if layout.manifest(&Shard { id, group: None }).is_none() {
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
             // The overlay only hides the files; the originals are not deleted.
             block_on(remove_engine_files(&layout.disk, &shard_dir(id), |_| true)).map_err(engine_error)?;
         }
-        shards.insert(shard.id.0);
     }
     // In a cluster, rows may have arrived out of order. The write with the newest hybrid logical clock
     // timestamp then wins, instead of the last one in the WAL. The node ID does not affect the rows.
     let needs_versions = layout.metadata.nodes.len() > 1 || layout.location.join(VERSIONS_MARKER).is_dir();
-    match block_on(replay(&layout.disk, wals, shards, needs_versions.then_some(0))) {
+    match block_on(replay(&layout.disk, wals, is_wanted, needs_versions.then_some(0))) {
         Ok(corruptions) => layout.corruptions.report_records(&layout.location, &corruptions),
         Err(error) => {
             layout
@@ -114,9 +122,8 @@ mod tests {
             wal.append(&[entry]).await.expect("failed to append to the WAL");
         }
         let disk = disk.with_overlay(overlay_dir.path());
-        let corruptions = super::replay(&disk, vec![3], HashSet::from([5]), cluster_node)
-            .await
-            .expect("failed to replay the WAL");
+        let corruptions =
+            super::replay(&disk, vec![3], |_| true, cluster_node).await.expect("failed to replay the WAL");
         assert!(corruptions.is_empty(), "{corruptions:?}");
         let merged_path = overlay_dir.path().join("whole.tsm");
         let file =

@@ -452,8 +452,8 @@ fn backup_of_a_cluster_has_the_formats_of_the_last_release() {
     wait_for_three_replicas(&nodes[0]);
     let format = |path: &str| nodes[0].client().request("GET", path, &[], b"").body.as_bytes()[0];
     assert_eq!([format("/move/catalogue"), format("/move/catalogue?format=4")], [3, 4]);
-    // The requests of release 0.2.0, and of today's tools. This cluster has no tagged fields.
-    assert_eq!(["/move/catalogue?format=4&level=5", "/move/catalogue?format=5&level=6"].map(format), [4, 4]);
+    // The requests of release 0.2.0, and of today's tools, which also get the fingerprints of the groups.
+    assert_eq!(["/move/catalogue?format=4&level=5", "/move/catalogue?format=5&level=6"].map(format), [4, 5]);
     let repository = Repository::new();
     repository.snapshot(&nodes[0], "-db d");
     // A snapshot has the manifests that the server sent. Their format follows four magic bytes.
@@ -495,6 +495,71 @@ fn shards_that_restored_metadata_has_forgotten_are_set_apart_and_can_be_exported
         let points = "# DML\n# CONTEXT-DATABASE:found\n# CONTEXT-RETENTION-POLICY:group_2\nforgotten v=7 1\n";
         assert!(text.ends_with(points), "{text}");
     }
+}
+
+#[test]
+fn unlisted_export_has_the_rows_of_the_wal_before_the_server_has_run() {
+    let mut node = node_with_point();
+    node.stop();
+    let snapshot = tempfile::tempdir_in(node.data_root()).expect("failed to create a directory");
+    copy_directories(&node, snapshot.path());
+    node.restart();
+    for database in ["old", "dropped"] {
+        node.client().query("", &format!("CREATE DATABASE {database}"));
+        assert_eq!(node.client().write(&format!("db={database}"), &format!("{database} v=7 1")).status, 204);
+    }
+    node.client().query("", "DROP DATABASE dropped");
+    node.kill();
+    move_in(&node, &snapshot, &["meta"]);
+    let output = tidemarkd(&node, &["inspect", "export", "-unlisted", "found", "data"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(text.contains("POLICY:group_2\nold v=7 1\n") && !text.contains("m v=1"), "{text}");
+}
+
+#[test]
+fn unlisted_export_refuses_an_empty_name_and_a_selection() {
+    let mut node = node_with_point();
+    node.stop();
+    for (flags, expected) in [
+        (&["-unlisted", ""][..], "requires the name of a database"),
+        (&["-unlisted", "found", "-database", "d"], "cannot select a database or policy"),
+        (&["-unlisted", "found", "-database", "d", "-retention", "autogen"], "cannot select a database"),
+    ] {
+        let output = tidemarkd(&node, &[&["inspect", "export"], flags, &["data"]].concat());
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && output.stdout.is_empty() && error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn node_whose_shard_id_was_reused_refuses_to_start_and_its_points_can_be_exported() {
+    let mut node = node_with_point();
+    node.stop();
+    let [snapshot, newer] =
+        [(); 2].map(|()| tempfile::tempdir_in(node.data_root()).expect("failed to create a directory"));
+    copy_directories(&node, snapshot.path());
+    // Two histories continue from the snapshot. The node gets the metadata of one and the data of the other.
+    for database in ["new", "old"] {
+        node.restart();
+        node.client().query("", &format!("CREATE DATABASE {database}"));
+        assert_eq!(node.client().write(&format!("db={database}"), &format!("{database} v=7 1")).status, 204);
+        node.kill();
+        if database == "new" {
+            copy_directories(&node, newer.path());
+            move_in(&node, &snapshot, &ALL);
+        }
+    }
+    move_in(&node, &newer, &["meta"]);
+    assert_refuses(&mut node, "has given the id of shard 2 to another shard");
+    let export = |flags: &[&str]| {
+        let output = tidemarkd(&node, &[&["inspect", "export"], flags, &["data"]].concat());
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let (listed, unlisted) = (export(&[]), export(&["-unlisted", "found"]));
+    assert!(listed.contains("m v=1 1") && !listed.contains("old v=7"), "{listed}");
+    assert!(unlisted.ends_with("POLICY:group_2\nold v=7 1\n"), "{unlisted}");
 }
 
 #[test]
