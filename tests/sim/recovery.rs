@@ -476,7 +476,8 @@ fn restored_last_node_catches_up_from_the_node_that_it_has_decommissioned() {
                 .expect("failed to decommission");
             sleep(&world, 60).await;
             assert_eq!(node(&world, 0).cores().view().current().nodes.len(), 1);
-            kill(&world, &[0, 1]);
+            // After a power loss, the removed node might not know that its removal was committed.
+            (0..2).for_each(|index| world.kill(index, index == 0));
             world.set_disk(0, world.disk(0).with_paths_from(&snapshot, |path| path.starts_with("journal")));
             zip(start(&world, &[0]), async {
                 world.simulation.runtime().sleep(Duration::from_millis(3_000 + delay_ms)).await;

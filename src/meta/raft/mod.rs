@@ -274,11 +274,8 @@ impl MetaStore {
         }
         let is_new_group =
             matches!(command, Command::CreateShardGroup { .. } | Command::CreateShardGroupWithRange { .. });
-        if is_new_group
-            && let Some(skipped) = self.skip_used_ids().await
-            && skipped.outcome.is_err()
-        {
-            return skipped;
+        if is_new_group && let Err(failure) = self.ensure_unused_ids().await {
+            return failure;
         }
         for _ in 0..=REPLANS_MAX {
             let groups_ahead = Rc::strong_count(&self.shared.placements) as u64 - 1;
@@ -306,13 +303,27 @@ impl MetaStore {
         group.0 > meta.last_shard_group_id || shard.0 > meta.last_shard_id
     }
 
-    /// Proposes to skip the [used ids](Self::set_used_ids), unless that is needless or needs an upgrade.
-    pub async fn skip_used_ids(&self) -> Option<ProposalResult> {
+    /// Proposes to skip the [used ids](Self::set_used_ids). That has no effect if the node only lags.
+    pub async fn skip_used_ids(&self) -> ProposalResult {
         let (group, shard) = self.shared.used_ids.get();
-        if !self.lacks_used_ids() || !self.current().supports(Feature::SkippedIds) {
-            return None;
+        if !self.current().supports(Feature::SkippedIds) {
+            return ProposalResult::unavailable(
+                "the metadata is older than the data directory, so new shards could take over the files of \
+                 forgotten ones: mount the current meta.dir, or start all nodes with this release",
+            );
         }
-        Some(self.commit(Command::SkipIds { group, shard }).await)
+        self.commit(Command::SkipIds { group, shard }).await
+    }
+
+    /// Succeeds once the next ids are none of the [used ones](Self::set_used_ids).
+    async fn ensure_unused_ids(&self) -> std::result::Result<(), ProposalResult> {
+        let check = |result: ProposalResult| if result.outcome.is_ok() { Ok(()) } else { Err(result) };
+        if self.lacks_used_ids() && !self.current().supports(Feature::SkippedIds) {
+            // Even if the level cannot rise yet, this brings a lagging node up to date.
+            let level = self.current().supported_feature_level();
+            check(self.commit(Command::RaiseFeatureLevel { level }).await)?;
+        }
+        if self.lacks_used_ids() { check(self.skip_used_ids().await) } else { Ok(()) }
     }
 
     async fn commit(&self, command: Command) -> ProposalResult {

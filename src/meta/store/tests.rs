@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_runtime::Runtime;
@@ -9,7 +10,7 @@ use tidemark_runtime::sim::Simulation;
 
 use super::*;
 use crate::codec::tests::commands;
-use crate::{Command, MetaError, MetaStore, NoTransport};
+use crate::{Command, DataDirectory, MetaError, MetaStore, NoTransport, NodeInfo, Registration};
 
 fn create(name: &str) -> Command {
     Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true }
@@ -255,4 +256,52 @@ fn truncation_is_reported_unless_at_a_record_boundary() {
             }
         }
     }
+}
+
+#[test]
+fn no_shard_group_is_created_until_used_ids_can_be_skipped() {
+    let simulation = Simulation::new(1);
+    let runtime = simulation.runtime();
+    simulation.block_on(async move {
+        let (store, _) = open(SimDisk::new(1), &runtime).await.expect("failed to open the meta store");
+        let register = async |feature_level| {
+            let node = NodeInfo {
+                id: NodeId(0),
+                http_address: "a:1".into(),
+                tcp_address: "a:2".into(),
+                is_meta: true,
+                is_data: true,
+                cores: 1,
+            };
+            let replaces = store.current().members.first().map_or((0, 0), |it| (it.incarnation, it.member));
+            let registration = Registration {
+                node,
+                token: 1,
+                member: store.member(),
+                version: String::new(),
+                incarnation: 0,
+                feature_level,
+                data: DataDirectory::Present,
+                predecessors: Vec::new(),
+            };
+            let command = Command::Register { registration, replaces, now: 0 };
+            store.propose(command).await.outcome.expect("failed to register");
+        };
+        let group = || Command::CreateShardGroup {
+            database: "db".into(),
+            retention_policy: "autogen".into(),
+            timestamp: 0,
+            shards_per_node: 1,
+            unreachable: Vec::new(),
+        };
+        register(5).await;
+        store.propose(create("db")).await.outcome.expect("failed to create the database");
+        store.set_used_ids(ShardGroupId(1), ShardId(1));
+        let refusal = store.propose(group()).await.outcome.expect_err("the group took a used id");
+        assert!(matches!(refusal, MetaError::Unavailable(reason) if reason.contains("start all nodes")));
+
+        // Nothing else has raised the feature level yet.
+        register(6).await;
+        assert!(store.propose(group()).await.outcome.expect("failed to create the group").id > 1);
+    });
 }

@@ -498,6 +498,32 @@ fn shards_that_restored_metadata_has_forgotten_are_set_apart_and_can_be_exported
 }
 
 #[test]
+fn forgotten_shards_survive_a_return_to_the_newer_metadata_and_back() {
+    let mut node = node_with_point();
+    node.stop();
+    let snapshot = tempfile::tempdir_in(node.data_root()).expect("failed to create a directory");
+    copy_directories(&node, snapshot.path());
+    let mut other = snapshot;
+    for database in ["old", "new", "old", "new"] {
+        node.restart();
+        node.client().query("", &format!("CREATE DATABASE {database}"));
+        let (line, params) = (format!("{database} v=7 1"), format!("db={database}"));
+        assert_eq!(node.client().write(&params, &line).status, 204);
+        node.stop();
+        let current = move_aside(&node, &["meta"]);
+        move_in(&node, &std::mem::replace(&mut other, current), &["meta"]);
+    }
+    move_in(&node, &other, &["meta"]);
+    let start = node.log().len();
+    node.restart();
+    node.stop();
+    assert!(node.log()[start..].contains("no query reads some"));
+    let output = tidemarkd(&node, &["inspect", "export", "-unlisted", "found", "data"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.ends_with("POLICY:group_2\nold v=7 1\n"), "{text}");
+}
+
+#[test]
 fn unlisted_export_has_the_rows_of_the_wal_before_the_server_has_run() {
     let mut node = node_with_point();
     node.stop();

@@ -349,11 +349,24 @@ impl<D: Disk> Server<D> {
         if let Some(error @ Error::ReadOnly { .. }) = meta_store.fatal_error() {
             self.store.set_read_only(&error);
         }
-        match outcome {
-            Ok(_) => self.wait_applied(index).await,
-            Err(_) => _ = self.cores.view().wait_for_index(index).await,
-        }
-        outcome
+        let installed = async {
+            match outcome {
+                Ok(_) => self.wait_applied(index).await,
+                Err(_) => _ = self.cores.view().wait_for_index(index).await,
+            }
+            outcome
+        };
+        // A fenced node may never install the command.
+        let refused = async {
+            loop {
+                self.cores.runtime().housekeeping_tick().await;
+                let is_behind = self.cores.view().current().index < index;
+                if let Some(reason) = self.cores.fence_reason().filter(|_| is_behind) {
+                    return Err(MetaError::Unavailable(reason.to_owned()));
+                }
+            }
+        };
+        futures_lite::future::or(installed, refused).await
     }
 
     /// Waits until all local cores and all up-to-date nodes have applied `index`.

@@ -9,8 +9,8 @@ use hashbrown::HashSet;
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
-use tidemark_meta::MetaStore;
 use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::{ClusterMeta, MetaStore};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::observe::Observation;
@@ -29,7 +29,7 @@ pub(super) async fn save_evidence<D: Disk>(disk: &D, found: &Observation) -> Res
         retained::set_pending(disk).await?;
     }
     if found.later_group.is_some() || found.has_later_shard {
-        let (group, shard) = found.last_known;
+        let (group, shard) = found.last_known();
         let marker = format!("{LAST_KNOWN}/{group}_{shard}");
         // A node that only lags must start on a full disk.
         if let Err(error) = disk.with_claim(Some(Claim::NodeState)).create_dir_all(&marker).await {
@@ -48,7 +48,7 @@ async fn saved_ids<D: Disk>(disk: &D) -> Result<Vec<(ShardGroupId, ShardId)>> {
 }
 
 /// Runs before the stores open, once the node has caught up as far as it will. `is_current` is whether the
-/// metadata is known to be up to date.
+/// metadata is known to be up to date. Returns the node's record of shards, to check the metadata against.
 pub(super) async fn protect<D: Disk>(
     runtime: &Runtime,
     store: &MetaStore,
@@ -56,20 +56,21 @@ pub(super) async fn protect<D: Disk>(
     found: &Observation,
     node: NodeId,
     is_current: bool,
-) -> Result<()> {
+) -> Result<Vec<KnownShard>> {
     let meta = store.current();
-    let known = known_shards::read(disk, meta.cluster_id).await;
-    let displaced = known_shards::displaced(&known, &meta);
     let saved = saved_ids(disk).await?;
-    let last_known = saved.iter().copied().fold(found.last_known, Ord::min);
-    let mut forgotten = HashSet::<_>::from_iter(known.into_iter().filter(|it| it.shard > last_known.1));
+    let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
+    let known = read_record(disk, &meta, last_known.1).await?;
+    let displaced = known_shards::displaced(&known, &meta);
+    let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
     for live in KnownShard::all_of(&meta) {
         forgotten.remove(&live);
     }
-    let has_later_group = found.later_group.is_some() || last_known != found.last_known;
+    let has_later_group = found.later_group.is_some() || last_known != found.last_known();
     if has_later_group || !forgotten.is_empty() || retained::is_pending(disk).await? {
         retained::keep_unlisted(disk, &meta, node, last_known).await?;
     }
+    retained::log_unlisted(disk, &meta, node).await?;
     // The files of displaced shards must outlive a drop of the shards that took their ids.
     retained::keep(disk, displaced.iter().map(|it| (it.group, it.shard)).collect()).await?;
     for (group, shard) in saved {
@@ -77,10 +78,10 @@ pub(super) async fn protect<D: Disk>(
     }
     if !displaced.is_empty() {
         // The node refuses to start.
-        return Ok(());
+        return Ok(known);
     }
-    if is_current && let Err(error) = retained::release_listed(disk, &meta, node).await {
-        tracing::warn!(%error, "failed to update the retained shards; the next startup tries again");
+    if let Err(error) = retained::release_removed(disk, [&found.metadata, &meta], node, &known).await {
+        tracing::warn!(%error, "failed to stop retaining shards that were dropped or moved");
     }
     let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
     store.set_used_ids(group, forgotten.iter().map(|it| it.shard).max().unwrap_or(ShardId(0)));
@@ -95,7 +96,24 @@ pub(super) async fn protect<D: Disk>(
         }
         runtime.spawn(Priority::Control, skip_ids(runtime.clone(), store.clone()));
     }
-    arrivals::forget_after(disk, meta.index).await
+    arrivals::forget_after(disk, meta.index).await?;
+    Ok(known)
+}
+
+/// Reads the record, without what an earlier release has outdated. Such a release does not update the record,
+/// and has already used the files with the groups that it added to the meta directory, up to `last_known`.
+async fn read_record<D: Disk>(disk: &D, meta: &ClusterMeta, last_known: ShardId) -> Result<Vec<KnownShard>> {
+    let mut known = known_shards::read(disk, meta.cluster_id).await;
+    let mut outdated = HashSet::<_>::from_iter(known_shards::displaced(&known, meta));
+    if !outdated.is_empty() {
+        let retained = retained::load(disk).await?;
+        let earlier =
+            meta.live_shards().filter(|(group, shard)| group.fingerprint == 0 && shard.id <= last_known);
+        let earlier = HashSet::<_>::from_iter(earlier.map(|(_, shard)| shard.id));
+        outdated.retain(|it| earlier.contains(&it.shard) && !retained.contains(&(it.group, it.shard)));
+        known.retain(|it| !outdated.contains(it));
+    }
+    Ok(known)
 }
 
 /// Tries until the metadata is past the used ids. That needs a majority, and the command's feature level.
@@ -103,5 +121,61 @@ async fn skip_ids(runtime: Runtime, store: MetaStore) {
     while store.lacks_used_ids() && store.fatal_error().is_none() {
         store.skip_used_ids().await;
         runtime.sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use futures_lite::future::block_on;
+    use tidemark_engine::disk::sim::SimDisk;
+    use tidemark_engine::journal::{Journal, JournalOptions};
+    use tidemark_meta::Command;
+    use tidemark_meta::apply::apply;
+
+    use super::*;
+
+    fn meta_with_shard(feature_level: u32) -> ClusterMeta {
+        let mut meta = ClusterMeta { feature_level, ..ClusterMeta::default() };
+        let (http_address, tcp_address) = ("a:1".into(), "a:2".into());
+        for command in [
+            Command::SetNode {
+                id: NodeId(1),
+                http_address,
+                tcp_address,
+                is_meta: true,
+                is_data: true,
+                cores: 1,
+            },
+            Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true },
+            Command::CreateShardGroup {
+                database: "db".into(),
+                retention_policy: "autogen".into(),
+                timestamp: 0,
+                shards_per_node: 1,
+                unreachable: Vec::new(),
+            },
+        ] {
+            apply(&mut meta, &command).expect("failed to apply a command");
+        }
+        meta
+    }
+
+    #[test]
+    fn record_yields_only_to_shards_that_an_earlier_release_has_already_used() -> Result<()> {
+        let (disk, earlier) = (SimDisk::new(1), meta_with_shard(5));
+        let known = Vec::from_iter(KnownShard::all_of(&meta_with_shard(6)));
+        block_on(async {
+            let (dir, options) = (known_shards::DIRS[1], JournalOptions::without_preallocation());
+            let (journal, _) = Journal::open(disk.clone(), dir, options, |_, _| Ok(())).await?;
+            journal.append(&known_shards::encode_record(0, &known)).await?;
+            assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, []);
+            // The shard has arrived during this startup, or during one that was refused.
+            assert_eq!(read_record(&disk, &earlier, ShardId(0)).await?, known);
+            retained::keep(&disk, BTreeSet::from([(ShardGroupId(1), ShardId(1))])).await?;
+            assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, known);
+            Ok(())
+        })
     }
 }

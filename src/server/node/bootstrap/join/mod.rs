@@ -22,10 +22,11 @@ use std::time::Duration;
 
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
+use tidemark_meta::known_shards::KnownShard;
 use tidemark_meta::store::recover::is_marked_removed;
 use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
-    NodeInfo, RaftTransport, Registration, StartMode, known_shards,
+    NodeInfo, RaftTransport, Registration, StartMode,
 };
 use tidemark_runtime::{PlainError, Priority, Runtime};
 
@@ -129,8 +130,12 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let identity = found.identity;
     let startup = Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found };
+    let mut later_shards = Vec::new();
     let (node, is_current) = match startup.run(action, peers.as_ref()).await? {
-        Progress::Started { node, is_current } => (node, is_current),
+        Progress::Started { node, is_current, known } => {
+            later_shards = known;
+            (node, is_current)
+        }
         Progress::MustRestart => {
             peers.iter().for_each(|peers| drop(peers.meta_service.take()));
             return Box::pin(open_meta(runtime, meta_disk, data_disk, descriptor, peers, snapshot_bytes_max))
@@ -155,7 +160,6 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
-    let mut later_shards = known_shards::read(data_disk, cluster_meta.cluster_id).await;
     shard_record::check(&later_shards, &cluster_meta)?;
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
     Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained, later_shards }))
@@ -163,8 +167,9 @@ pub(crate) async fn open_meta<D: Disk>(
 
 /// The result of carrying out an [`Action`].
 enum Progress<'a> {
-    /// `is_current` is whether the node's metadata is known to be up to date.
-    Started { node: NodeId, is_current: bool },
+    /// `is_current` is whether the node's metadata is known to be up to date, and `known` is its record of
+    /// shards.
+    Started { node: NodeId, is_current: bool, known: Vec<KnownShard> },
     /// The node found no cluster to join, and was selected to bootstrap one for these peers.
     MustBootstrap(&'a BootstrapPeers),
     /// The meta directory now belongs to the cluster that was recovered from this node's.
@@ -266,10 +271,11 @@ impl<D: Disk> Startup<'_, D> {
             self.enter_recovered_cluster().await?;
         }
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
-        later_shards::protect(self.runtime, meta, self.disk, &self.found, identity.node, is_current)
-            .await
-            .map_err(PlainError::new)?;
-        Ok(Progress::Started { node: identity.node, is_current })
+        let known =
+            later_shards::protect(self.runtime, meta, self.disk, &self.found, identity.node, is_current)
+                .await
+                .map_err(PlainError::new)?;
+        Ok(Progress::Started { node: identity.node, is_current, known })
     }
 
     /// Stops acting as `member`, because the meta directory is an older copy.

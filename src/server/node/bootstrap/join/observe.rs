@@ -5,10 +5,12 @@
 //! 2. Save the identity.
 //! 3. Label the WAL with the identity's token. WALs of earlier releases have no label until they are opened.
 
+use std::sync::Arc;
+
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
-use tidemark_meta::{MemberInfo, MetaStore, known_shards};
+use tidemark_meta::{ClusterMeta, MemberInfo, MetaStore, known_shards};
 use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
@@ -47,8 +49,15 @@ pub(super) struct Observation {
     pub later_group: Option<ShardGroupId>,
     /// Whether the node's record has a shard that the meta directory does not know.
     pub has_later_shard: bool,
-    /// The last ids that the meta directory has allocated.
-    pub last_known: (ShardGroupId, ShardId),
+    /// The contents of the meta directory, before the node has caught up.
+    pub metadata: Arc<ClusterMeta>,
+}
+
+impl Observation {
+    /// Returns the last ids that the meta directory had allocated.
+    pub(super) fn last_known(&self) -> (ShardGroupId, ShardId) {
+        (ShardGroupId(self.metadata.last_shard_group_id), ShardId(self.metadata.last_shard_id))
+    }
 }
 
 pub(super) async fn directories<D: Disk>(
@@ -120,7 +129,7 @@ pub(super) async fn directories<D: Disk>(
             .await
             .last()
             .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
-        last_known: (ShardGroupId(metadata.last_shard_group_id), ShardId(metadata.last_shard_id)),
+        metadata: Arc::clone(&metadata),
         has_later_replica: has_data
             && owner.is_some()
             && arrivals::has_any_since(disk, metadata.index).await?,

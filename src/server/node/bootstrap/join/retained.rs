@@ -13,6 +13,7 @@ use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
+use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause, OwnerState};
@@ -98,18 +99,52 @@ pub(super) async fn keep_unlisted<D: Disk>(
     if is_pending { disk.remove_dir(PENDING).await } else { Ok(()) }
 }
 
-/// Stops retaining the shards that `meta` places on `node`, so that a later drop or move removes them again.
-pub(super) async fn release_listed<D: Disk>(disk: &D, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+/// Stops retaining the shards that were dropped or moved off `node` between `before` and `after`. That the
+/// metadata lists a shard again is no reason, because the operator may yet return to the older copy.
+pub(super) async fn release_removed<D: Disk>(
+    disk: &D,
+    [before, after]: [&ClusterMeta; 2],
+    node: NodeId,
+    known: &[KnownShard],
+) -> Result<()> {
     let mut shards = load(disk).await?;
     let count = shards.len();
-    // A copy can still be canceled.
-    for (group, shard, _) in meta.shards_on(node).filter(|(.., owner)| owner.state != OwnerState::Joining) {
-        shards.remove(&(group.id, shard.id));
+    if count == 0 {
+        return Ok(());
+    }
+    let displaced = known_shards::displaced(known, before).into_iter().map(|it| (it.group, it.shard));
+    let listed = after.shards_on(node).map(|(group, shard, _)| (group.id, shard.id));
+    let kept = BTreeSet::from_iter(displaced.chain(listed));
+    // A copy may have been canceled.
+    for (group, shard, _) in before.shards_on(node).filter(|(.., owner)| owner.state != OwnerState::Joining) {
+        if !kept.contains(&(group.id, shard.id)) {
+            shards.remove(&(group.id, shard.id));
+        }
     }
     if shards.len() < count {
         let journal = open_journal(disk).await?;
         journal.rewrite(&[&binary::encode(&Vec::from_iter(shards))]).await?;
         journal.close().await?;
+    }
+    Ok(())
+}
+
+/// Reminds the operator of the retained shards that have files, and that `meta` does not place on `node`.
+pub(super) async fn log_unlisted<D: Disk>(disk: &D, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+    let mut shards = load(disk).await?;
+    if shards.is_empty() {
+        return Ok(());
+    }
+    shards = &shards & &shard_directories(disk).await?;
+    for (group, shard, _) in meta.shards_on(node) {
+        shards.remove(&(group.id, shard.id));
+    }
+    if !shards.is_empty() {
+        tracing::warn!(
+            shards = shards.len(),
+            "no query reads some of this node's shards, because the metadata does not list them: save them \
+             with `tidemarkd inspect export -unlisted DATABASE`, and then delete {DIR} in the data directory"
+        );
     }
     Ok(())
 }
