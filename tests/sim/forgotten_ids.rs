@@ -1,11 +1,11 @@
 //! Tests of the ids that a cluster forgets when the metadata of all its nodes is restored.
 
-use std::time::Duration;
-
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, Any};
 use tidemark_engine::data::{ShardGroupId, ShardId};
+use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
 use tidemark_meta::Command;
+use tidemark_meta::store::offline;
 
 use crate::anti_entropy::sleep;
 use crate::cluster::World;
@@ -138,22 +138,22 @@ fn retained_shards_that_the_cluster_still_has_are_served_and_later_dropped() {
 }
 
 #[test]
-fn forgotten_shards_are_kept_if_the_node_stops_while_it_catches_up() {
-    for delay_ms in (0..400).step_by(10) {
-        simulate_cluster(async move |world| {
-            let group = forget_group(&world, RESTORES[0]).await;
-            start(&world, &[0]).await;
-            // The cluster is past the forgotten ids, so they look like those of dropped shards.
-            let skip = Command::SkipIds { group, shard: ShardId(0) };
-            node(&world, 0).cores().propose(skip).await.expect("failed to skip the ids");
-            let stop = async {
-                world.simulation.runtime().sleep(Duration::from_millis(delay_ms)).await;
-                kill(&world, &[1]);
-            };
-            let _ = zip(world.start(1, 1), stop).await;
-            start(&world, &[1]).await;
-            sleep(&world, 5).await;
-            assert!(has_tsm_file(&world, 1, &format!("data/{group}/")), "after {delay_ms} ms");
-        });
-    }
+fn forgotten_shards_are_kept_if_a_startup_fails_after_it_has_caught_up() {
+    simulate_cluster(async |world| {
+        let group = forget_group(&world, RESTORES[0]).await;
+        start(&world, &[0]).await;
+        // The cluster is past the forgotten ids, so they look like those of dropped shards.
+        let skip = Command::SkipIds { group, shard: ShardId(0) };
+        node(&world, 0).cores().propose(skip).await.expect("failed to skip the ids");
+        let options = JournalOptions::without_preallocation();
+        let opened = Journal::open(world.disk(1), "retained-shards", options, |_, _| Ok(())).await;
+        opened.expect("failed to open the list").0.append(b"invalid").await.expect("failed to append");
+        world.start(1, 1).await.expect_err("the node retained its shards");
+        world.kill(1, false);
+        assert!(offline::read(world.disk(1), "journal").await.meta.last_shard_group_id > group.0);
+        remove_journal(&world.disk(1), "retained-shards").await.expect("failed to remove the list");
+        start(&world, &[1]).await;
+        sleep(&world, 5).await;
+        assert!(has_tsm_file(&world, 1, &format!("data/{group}/")));
+    });
 }
