@@ -53,8 +53,13 @@ pub fn encode_record(cluster: u64, shards: &[KnownShard]) -> Vec<u8> {
 /// Returns what either copy knows of `cluster`, sorted by shard. An unreadable copy is only logged, because
 /// the server replaces it.
 pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
+    read_copies(disk, &DIRS, cluster).await
+}
+
+/// Like [`read`], for some of [`DIRS`].
+pub async fn read_copies<D: Disk>(disk: &D, dirs: &[&str], cluster: u64) -> Vec<KnownShard> {
     let mut shards = BTreeSet::new();
-    for dir in DIRS {
+    for dir in dirs {
         if let Err(error) = read_copy(disk, dir, cluster, &mut shards).await {
             tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
         }

@@ -85,6 +85,8 @@ pub struct InitialState {
     pub has_lost_data: bool,
     /// The replicas whose rows must be kept although a recovered cluster does not list them.
     pub retained: BTreeSet<(ShardGroupId, ShardId)>,
+    /// The groups in which a dropped shard may only share its id with a retained one.
+    pub unconfirmed_groups: BTreeSet<ShardGroupId>,
     /// The shards in the node's record whose ids `cluster_meta` has yet to allocate.
     pub later_shards: Vec<KnownShard>,
 }
@@ -202,8 +204,15 @@ pub(crate) async fn open<D: Disk>(
             let _ = sender.send(initial.clone());
         }
     }
-    let InitialState { node, cluster_meta, is_current, has_lost_data, retained, later_shards } =
-        metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
+    let InitialState {
+        node,
+        cluster_meta,
+        is_current,
+        has_lost_data,
+        retained,
+        unconfirmed_groups,
+        later_shards,
+    } = metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
     let mut options = store_options(&cores, &cluster_meta, store_setup, retained.clone());
@@ -251,8 +260,8 @@ pub(crate) async fn open<D: Disk>(
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
         let record = ShardRecord::start(&runtime, disk.clone(), Arc::clone(&cluster_meta), later_shards);
-        let (groups, updates) = (retained.iter().map(|(group, _)| *group).collect(), meta_store.updates());
-        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), record, groups, updates));
+        let follow = follow_metadata(Rc::clone(&server), record, unconfirmed_groups, meta_store.updates());
+        runtime.spawn(Priority::Control, follow);
         runtime.spawn(Priority::Control, fence_on_meta_failure(cores.clone(), meta_store.failure()));
     }
     let (connection_sender, connections) = flume::unbounded();

@@ -105,7 +105,7 @@ pub(super) async fn fence_on_meta_failure(cores: Cores, failure: impl Future<Out
 pub(super) async fn follow_metadata<D: Disk>(
     server: Rc<Server<D>>,
     record: ShardRecord,
-    retained_groups: BTreeSet<ShardGroupId>,
+    unconfirmed_groups: BTreeSet<ShardGroupId>,
     updates: flume::Receiver<MetaUpdate>,
 ) {
     while let Ok(MetaUpdate { mut meta, mut dropped_shards }) = updates.recv_async().await {
@@ -125,7 +125,7 @@ pub(super) async fn follow_metadata<D: Disk>(
         // A retained shard may only share its id with a dropped one that this node has never seen live.
         let installed = server.cores.view().current();
         dropped_shards.retain(|(group, shard)| {
-            !retained_groups.contains(group)
+            !unconfirmed_groups.contains(group)
                 || installed.live_group(*group).is_some_and(|group| group.shard(*shard).is_some())
         });
         drop(installed);

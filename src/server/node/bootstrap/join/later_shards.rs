@@ -70,7 +70,7 @@ pub(super) async fn protect<D: Disk>(
     if has_later_group || !forgotten.is_empty() || retained::is_pending(disk).await? {
         retained::keep_unlisted(disk, &meta, node, last_known).await?;
     }
-    retained::log_unlisted(disk, &meta, node).await?;
+    retained::log_unlisted(disk, [&found.metadata, &meta], node).await?;
     // The files of displaced shards must outlive a drop of the shards that took their ids.
     retained::keep(disk, displaced.iter().map(|it| (it.group, it.shard)).collect()).await?;
     for (group, shard) in saved {
@@ -79,9 +79,6 @@ pub(super) async fn protect<D: Disk>(
     if !displaced.is_empty() {
         // The node refuses to start.
         return Ok(known);
-    }
-    if let Err(error) = retained::release_removed(disk, [&found.metadata, &meta], node, &known).await {
-        tracing::warn!(%error, "failed to stop retaining shards that were dropped or moved");
     }
     let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
     store.set_used_ids(group, forgotten.iter().map(|it| it.shard).max().unwrap_or(ShardId(0)));
@@ -100,13 +97,18 @@ pub(super) async fn protect<D: Disk>(
     Ok(known)
 }
 
-/// Reads the record, without what an earlier release has outdated. Such a release does not update the record,
-/// and has already used the files with the groups that it added to the meta directory, up to `last_known`.
+/// Reads the record, without what is left beside the WALs after a return to an earlier release. Such a
+/// release does not update the record, and has already used the WALs with the shards up to `last_known`.
 async fn read_record<D: Disk>(disk: &D, meta: &ClusterMeta, last_known: ShardId) -> Result<Vec<KnownShard>> {
     let mut known = known_shards::read(disk, meta.cluster_id).await;
     let mut outdated = HashSet::<_>::from_iter(known_shards::displaced(&known, meta));
     if !outdated.is_empty() {
         let retained = retained::load(disk).await?;
+        for in_data_directory in
+            known_shards::read_copies(disk, &known_shards::DIRS[..1], meta.cluster_id).await
+        {
+            outdated.remove(&in_data_directory);
+        }
         let earlier =
             meta.live_shards().filter(|(group, shard)| group.fingerprint == 0 && shard.id <= last_known);
         let earlier = HashSet::<_>::from_iter(earlier.map(|(_, shard)| shard.id));
@@ -173,7 +175,13 @@ mod tests {
             assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, []);
             // The shard has arrived during this startup, or during one that was refused.
             assert_eq!(read_record(&disk, &earlier, ShardId(0)).await?, known);
-            retained::keep(&disk, BTreeSet::from([(ShardGroupId(1), ShardId(1))])).await?;
+            let refused = disk.durable_copy();
+            retained::keep(&refused, BTreeSet::from([(ShardGroupId(1), ShardId(1))])).await?;
+            assert_eq!(read_record(&refused, &earlier, ShardId(1)).await?, known);
+            // The data directory has the files of the recorded shard.
+            let (journal, _) =
+                Journal::open(disk.clone(), known_shards::DIRS[0], options, |_, _| Ok(())).await?;
+            journal.append(&known_shards::encode_record(0, &known)).await?;
             assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, known);
             Ok(())
         })

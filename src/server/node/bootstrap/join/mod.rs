@@ -18,6 +18,7 @@ mod seeds;
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::data::NodeId;
@@ -128,7 +129,7 @@ pub(crate) async fn open_meta<D: Disk>(
                 .await;
         (meta, _) = opened.map_err(PlainError::new)?;
     }
-    let identity = found.identity;
+    let (identity, before) = (found.identity, Arc::clone(&found.metadata));
     let startup = Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found };
     let mut later_shards = Vec::new();
     let (node, is_current) = match startup.run(action, peers.as_ref()).await? {
@@ -161,8 +162,20 @@ pub(crate) async fn open_meta<D: Disk>(
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
     shard_record::check(&later_shards, &cluster_meta)?;
+    let unconfirmed_groups = retained::unconfirmed_groups(&retained, &before, &later_shards);
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
-    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained, later_shards }))
+    Ok((
+        meta,
+        start::InitialState {
+            node,
+            cluster_meta,
+            is_current,
+            has_lost_data,
+            retained,
+            unconfirmed_groups,
+            later_shards,
+        },
+    ))
 }
 
 /// The result of carrying out an [`Action`].

@@ -2,7 +2,9 @@
 //!
 //! After a recovery, or a rollback of all voters, the metadata may not list a local replica because it never
 //! saw it created or moved. That is no evidence of a drop, and the replica may be the only one. Such shards
-//! are *retained*: startup neither removes their files nor discards their WAL entries.
+//! are *retained*: startup neither removes their files nor discards their WAL entries. That lasts even if the
+//! metadata lists them again, because the operator may yet return to the older copy. Only a drop that the
+//! node applies to a shard that it knows removes them.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
-use tidemark_meta::{ClusterMeta, LossCause, OwnerState};
+use tidemark_meta::{ClusterMeta, LossCause};
 
 use super::observe::is_wal;
 use crate::cores::{arrivals, losses};
@@ -99,44 +101,31 @@ pub(super) async fn keep_unlisted<D: Disk>(
     if is_pending { disk.remove_dir(PENDING).await } else { Ok(()) }
 }
 
-/// Stops retaining the shards that were dropped or moved off `node` between `before` and `after`. That the
-/// metadata lists a shard again is no reason, because the operator may yet return to the older copy.
-pub(super) async fn release_removed<D: Disk>(
-    disk: &D,
-    [before, after]: [&ClusterMeta; 2],
-    node: NodeId,
+/// Returns the groups of the `retained` shards that the meta directory did not have at startup, as `before`.
+/// The drop of a shard with such an id may concern another shard.
+pub(super) fn unconfirmed_groups(
+    retained: &BTreeSet<Shard>,
+    before: &ClusterMeta,
     known: &[KnownShard],
-) -> Result<()> {
-    let mut shards = load(disk).await?;
-    let count = shards.len();
-    if count == 0 {
-        return Ok(());
+) -> BTreeSet<ShardGroupId> {
+    if retained.is_empty() {
+        return BTreeSet::new();
     }
-    let displaced = known_shards::displaced(known, before).into_iter().map(|it| (it.group, it.shard));
-    let listed = after.shards_on(node).map(|(group, shard, _)| (group.id, shard.id));
-    let kept = BTreeSet::from_iter(displaced.chain(listed));
-    // A copy may have been canceled.
-    for (group, shard, _) in before.shards_on(node).filter(|(.., owner)| owner.state != OwnerState::Joining) {
-        if !kept.contains(&(group.id, shard.id)) {
-            shards.remove(&(group.id, shard.id));
-        }
+    let mut live = BTreeSet::from_iter(before.live_shards().map(|(group, shard)| (group.id, shard.id)));
+    for displaced in known_shards::displaced(known, before) {
+        live.remove(&(displaced.group, displaced.shard));
     }
-    if shards.len() < count {
-        let journal = open_journal(disk).await?;
-        journal.rewrite(&[&binary::encode(&Vec::from_iter(shards))]).await?;
-        journal.close().await?;
-    }
-    Ok(())
+    retained.difference(&live).map(|(group, _)| *group).collect()
 }
 
-/// Reminds the operator of the retained shards that have files, and that `meta` does not place on `node`.
-pub(super) async fn log_unlisted<D: Disk>(disk: &D, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+/// Reminds the operator of the retained shards that have files, and that no version places on `node`.
+pub(super) async fn log_unlisted<D: Disk>(disk: &D, versions: [&ClusterMeta; 2], node: NodeId) -> Result<()> {
     let mut shards = load(disk).await?;
     if shards.is_empty() {
         return Ok(());
     }
     shards = &shards & &shard_directories(disk).await?;
-    for (group, shard, _) in meta.shards_on(node) {
+    for (group, shard, _) in versions.into_iter().flat_map(|meta| meta.shards_on(node)) {
         shards.remove(&(group.id, shard.id));
     }
     if !shards.is_empty() {
