@@ -9,6 +9,7 @@ use futures_lite::future::zip;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::store::Store;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_runtime::{PlainError, Priority, Runtime};
@@ -53,13 +54,13 @@ impl ShardRecord {
     /// `later` is as in [`Wanted`].
     pub(super) fn start<D: Disk>(
         runtime: &Runtime,
-        disk: D,
+        (store, disk): (Store<D>, D),
         meta: Arc<ClusterMeta>,
         later: Vec<KnownShard>,
     ) -> Self {
         let (wanted, (requests, receiver)) =
             (Rc::new(RefCell::new(Wanted { meta, later })), flume::unbounded());
-        runtime.spawn(Priority::Control, write(runtime.clone(), disk, Rc::clone(&wanted), receiver));
+        runtime.spawn(Priority::Control, write(runtime.clone(), store, disk, Rc::clone(&wanted), receiver));
         Self { runtime: runtime.clone(), wanted, requests }
     }
 
@@ -83,6 +84,7 @@ impl ShardRecord {
 
 async fn write<D: Disk>(
     runtime: Runtime,
+    store: Store<D>,
     disk: D,
     wanted: Rc<RefCell<Wanted>>,
     requests: flume::Receiver<flume::Sender<()>>,
@@ -95,13 +97,14 @@ async fn write<D: Disk>(
         let (meta, later) = (Arc::clone(&wanted.borrow().meta), wanted.borrow().later.clone());
         let results = zip(first.record(&meta, &later), second.record(&meta, &later)).await;
         waiting.clear();
-        let result = results.0.and(results.1);
-        if let Err(error) = &result
-            && !has_failed
-        {
+        let errors = Vec::from_iter([results.0, results.1].into_iter().filter_map(Result::err));
+        if let Some(error) = errors.iter().find(|error| error.is_failed_write()) {
+            return store.set_read_only(error);
+        }
+        if let Some(error) = errors.first().filter(|_| !has_failed) {
             tracing::warn!(%error, "failed to update this node's list of shards; it tries again");
         }
-        has_failed = result.is_err();
+        has_failed = !errors.is_empty();
         let request = match has_failed {
             true => runtime.timeout(RETRY_INTERVAL, requests.recv_async()).await,
             false => Some(requests.recv_async().await),

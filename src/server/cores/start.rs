@@ -259,7 +259,12 @@ pub(crate) async fn open<D: Disk>(
     server.update_replicas(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
-        let record = ShardRecord::start(&runtime, disk.clone(), Arc::clone(&cluster_meta), later_shards);
+        let record = ShardRecord::start(
+            &runtime,
+            (store.clone(), disk.clone()),
+            Arc::clone(&cluster_meta),
+            later_shards,
+        );
         let follow = follow_metadata(Rc::clone(&server), record, unconfirmed_groups, meta_store.updates());
         runtime.spawn(Priority::Control, follow);
         runtime.spawn(Priority::Control, fence_on_meta_failure(cores.clone(), meta_store.failure()));
