@@ -158,7 +158,9 @@ class Upgrade:
                 self._cluster.start(node, self._old_binary)
             except Exited as error:
                 log(str(error))
-                if NEW_LEVEL == OLD_LEVEL or "feature level" not in str(error):
+                # The old release cannot read the level from a snapshot that has a field of the new one.
+                is_for_level = "feature level" in str(error) or "unknown metadata format" in str(error)
+                if NEW_LEVEL == OLD_LEVEL or not is_for_level:
                     self._report.fail("the old release exited, but not for a newer level", str(error))
             else:
                 if NEW_LEVEL != OLD_LEVEL:
