@@ -23,8 +23,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Each append takes a whole block, so a journal is rewritten after this many.
 const APPENDS_MAX: usize = 256;
 
-const SHARDS_PER_RECORD: usize = 16_384;
-
 /// Fails if `meta` would make this node serve the files of one of `known` as those of another shard.
 pub(crate) fn check(known: &[KnownShard], meta: &ClusterMeta) -> std::result::Result<(), PlainError> {
     let Some(KnownShard { shard, .. }) = known_shards::displaced(known, meta).pop() else { return Ok(()) };
@@ -134,10 +132,7 @@ impl<D: Disk> Writer<D> {
         if meta.last_shard_id == 0 && later.is_empty() {
             return Ok(());
         }
-        let encode = |shards: Vec<KnownShard>| {
-            let lists = shards.chunks(SHARDS_PER_RECORD);
-            Vec::from_iter(lists.map(|list| known_shards::encode_record(meta.cluster_id, list)))
-        };
+        let encode = |shards: Vec<KnownShard>| known_shards::encode_records(meta.cluster_id, &shards);
         let (journal, appends) = match self.open.take().filter(|open| open.appends < APPENDS_MAX) {
             Some(OpenJournal { journal, meta: older, appends }) => {
                 let changes = meta.groups_changed_since(&older);

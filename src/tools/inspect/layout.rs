@@ -223,8 +223,8 @@ impl DataLayout {
 
 /// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
 fn without_displacing_groups(disk: &BlockingDisk, mut meta: Arc<ClusterMeta>) -> Arc<ClusterMeta> {
-    let displaced = known_shards::displaced(&block_on(known_shards::read(disk, meta.cluster_id)), &meta);
-    let groups = BTreeSet::from_iter(displaced.iter().map(|it| it.group));
+    let known = block_on(known_shards::read(disk, meta.cluster_id, &meta));
+    let groups = BTreeSet::from_iter(known_shards::displaced(&known, &meta).iter().map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();
         for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {

@@ -4,8 +4,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use futures_lite::future::block_on;
 use serde_json::Value;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_meta::ShardGroupInfo;
+use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::store::offline;
 
+use crate::backups::backup::stdout_of_success;
 use crate::clustering::cluster::without_missing_rows_warning;
 use crate::support::{Node, free_port, wait_until, wait_within};
 
@@ -94,6 +101,36 @@ fn rows_in_a_released_wal_survive_a_new_type_of_a_dropped_field() {
     node.kill();
     node.restart();
     assert_eq!(counts(&node), before);
+}
+
+/// The state after the meta and data directories, but not the WALs, were returned to release 0.2.0.
+#[test]
+fn outdated_record_beside_the_wals_hides_no_shard() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
+    let export = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+        prepare(command.args(["inspect", "export", "-config", "/dev/null"]));
+        stdout_of_success(&command.output().expect("failed to run the export"))
+    };
+    let before = export();
+    assert!(before.contains("CONTEXT-DATABASE:one"), "{before}");
+    block_on(async {
+        let meta = offline::read(BlockingDisk::new(dir.path().join("meta")), "journal").await.meta;
+        let mut outdated = Vec::new();
+        for (group, _) in meta.live_shards() {
+            outdated.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint: 7, ..group.clone() }));
+        }
+        let (disk, options) = (BlockingDisk::new(dir.path()), JournalOptions::without_preallocation());
+        let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
+        journal.append(&known_shards::encode_records(meta.cluster_id, &outdated)[0]).await?;
+        journal.close().await
+    })
+    .expect("failed to write the record");
+    assert_eq!(export(), before);
+    let node = Node::start_prepared("[continuous_queries]\nenabled = false\n", prepare);
+    let answers = std::fs::read_to_string(archives_dir().join("992af534-stopped.answers"));
+    check(&node, &answers.expect("failed to read the expected results"), "with an outdated record");
 }
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.

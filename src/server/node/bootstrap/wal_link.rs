@@ -208,7 +208,7 @@ mod tests {
         block_on(async {
             let (disk, options) = (BlockingDisk::new(dir.path()), JournalOptions::without_preallocation());
             let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
-            journal.append(&known_shards::encode_record(1, &[])).await
+            journal.append(b"any record").await
         })
         .unwrap();
         // Move the WAL from the data directory to another disk.

@@ -9,8 +9,8 @@ use hashbrown::HashSet;
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
+use tidemark_meta::MetaStore;
 use tidemark_meta::known_shards::{self, KnownShard};
-use tidemark_meta::{ClusterMeta, MetaStore};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::observe::Observation;
@@ -28,13 +28,17 @@ pub(super) async fn save_evidence<D: Disk>(disk: &D, found: &Observation) -> Res
     if found.has_later_replica {
         retained::set_pending(disk).await?;
     }
+    // A node that only lags must start on a full disk.
+    let warn = |error| {
+        tracing::warn!(%error, "failed to record that the metadata lacks some of this node's shards");
+    };
+    let disk = disk.with_claim(Some(Claim::NodeState));
+    let cluster =
+        if found.identity.cluster == 0 { found.metadata.cluster_id } else { found.identity.cluster };
+    known_shards::copy_later_shards(&disk, cluster, &found.metadata).await.unwrap_or_else(warn);
     if found.later_group.is_some() || found.has_later_shard {
         let (group, shard) = found.last_known();
-        let marker = format!("{LAST_KNOWN}/{group}_{shard}");
-        // A node that only lags must start on a full disk.
-        if let Err(error) = disk.with_claim(Some(Claim::NodeState)).create_dir_all(&marker).await {
-            tracing::warn!(%error, "failed to record that the metadata lacks some of this node's shards");
-        }
+        disk.create_dir_all(&format!("{LAST_KNOWN}/{group}_{shard}")).await.unwrap_or_else(warn);
     }
     Ok(())
 }
@@ -60,7 +64,7 @@ pub(super) async fn protect<D: Disk>(
     let meta = store.current();
     let saved = saved_ids(disk).await?;
     let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
-    let known = read_record(disk, &meta, last_known.1).await?;
+    let known = known_shards::read(disk, meta.cluster_id, &found.metadata).await;
     let displaced = known_shards::displaced(&known, &meta);
     let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
     for live in KnownShard::all_of(&meta) {
@@ -97,93 +101,10 @@ pub(super) async fn protect<D: Disk>(
     Ok(known)
 }
 
-/// Reads the record, without what is left beside the WALs after a return to an earlier release. Such a
-/// release does not update the record, and has already used the WALs with the shards up to `last_known`.
-async fn read_record<D: Disk>(disk: &D, meta: &ClusterMeta, last_known: ShardId) -> Result<Vec<KnownShard>> {
-    let mut known = known_shards::read(disk, meta.cluster_id).await;
-    let mut outdated = HashSet::<_>::from_iter(known_shards::displaced(&known, meta));
-    if !outdated.is_empty() {
-        let retained = retained::load(disk).await?;
-        for in_data_directory in
-            known_shards::read_copies(disk, &known_shards::DIRS[..1], meta.cluster_id).await
-        {
-            outdated.remove(&in_data_directory);
-        }
-        let earlier =
-            meta.live_shards().filter(|(group, shard)| group.fingerprint == 0 && shard.id <= last_known);
-        let earlier = HashSet::<_>::from_iter(earlier.map(|(_, shard)| shard.id));
-        outdated.retain(|it| earlier.contains(&it.shard) && !retained.contains(&(it.group, it.shard)));
-        known.retain(|it| !outdated.contains(it));
-    }
-    Ok(known)
-}
-
 /// Tries until the metadata is past the used ids. That needs a majority, and the command's feature level.
 async fn skip_ids(runtime: Runtime, store: MetaStore) {
     while store.lacks_used_ids() && store.fatal_error().is_none() {
         store.skip_used_ids().await;
         runtime.sleep(RETRY_INTERVAL).await;
-    }
-}
-
-#[cfg(all(test, feature = "sim"))]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use futures_lite::future::block_on;
-    use tidemark_engine::disk::sim::SimDisk;
-    use tidemark_engine::journal::{Journal, JournalOptions};
-    use tidemark_meta::Command;
-    use tidemark_meta::apply::apply;
-
-    use super::*;
-
-    fn meta_with_shard(feature_level: u32) -> ClusterMeta {
-        let mut meta = ClusterMeta { feature_level, ..ClusterMeta::default() };
-        let (http_address, tcp_address) = ("a:1".into(), "a:2".into());
-        for command in [
-            Command::SetNode {
-                id: NodeId(1),
-                http_address,
-                tcp_address,
-                is_meta: true,
-                is_data: true,
-                cores: 1,
-            },
-            Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true },
-            Command::CreateShardGroup {
-                database: "db".into(),
-                retention_policy: "autogen".into(),
-                timestamp: 0,
-                shards_per_node: 1,
-                unreachable: Vec::new(),
-            },
-        ] {
-            apply(&mut meta, &command).expect("failed to apply a command");
-        }
-        meta
-    }
-
-    #[test]
-    fn record_yields_only_to_shards_that_an_earlier_release_has_already_used() -> Result<()> {
-        let (disk, earlier) = (SimDisk::new(1), meta_with_shard(5));
-        let known = Vec::from_iter(KnownShard::all_of(&meta_with_shard(6)));
-        block_on(async {
-            let (dir, options) = (known_shards::DIRS[1], JournalOptions::without_preallocation());
-            let (journal, _) = Journal::open(disk.clone(), dir, options, |_, _| Ok(())).await?;
-            journal.append(&known_shards::encode_record(0, &known)).await?;
-            assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, []);
-            // The shard has arrived during this startup, or during one that was refused.
-            assert_eq!(read_record(&disk, &earlier, ShardId(0)).await?, known);
-            let refused = disk.durable_copy();
-            retained::keep(&refused, BTreeSet::from([(ShardGroupId(1), ShardId(1))])).await?;
-            assert_eq!(read_record(&refused, &earlier, ShardId(1)).await?, known);
-            // The data directory has the files of the recorded shard.
-            let (journal, _) =
-                Journal::open(disk.clone(), known_shards::DIRS[0], options, |_, _| Ok(())).await?;
-            journal.append(&known_shards::encode_record(0, &known)).await?;
-            assert_eq!(read_record(&disk, &earlier, ShardId(1)).await?, known);
-            Ok(())
-        })
     }
 }

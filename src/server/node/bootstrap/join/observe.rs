@@ -125,7 +125,7 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
-        has_later_shard: known_shards::read(disk, metadata.cluster_id)
+        has_later_shard: known_shards::read(disk, metadata.cluster_id, &metadata)
             .await
             .last()
             .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
