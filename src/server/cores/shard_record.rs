@@ -36,9 +36,18 @@ pub(crate) fn check(known: &[KnownShard], meta: &ClusterMeta) -> std::result::Re
 
 /// What the journals must hold.
 struct Wanted {
+    /// Always the latest version, so that the record keeps no older one in memory.
     meta: Arc<ClusterMeta>,
     /// The recorded shards whose ids `meta` has yet to allocate.
     later: Vec<KnownShard>,
+    /// The shards that were created since the last call of [`Self::take`].
+    new: Vec<KnownShard>,
+}
+
+impl Wanted {
+    fn take(&mut self) -> Self {
+        Self { meta: Arc::clone(&self.meta), later: self.later.clone(), new: std::mem::take(&mut self.new) }
+    }
 }
 
 pub(super) struct ShardRecord {
@@ -57,7 +66,7 @@ impl ShardRecord {
         later: Vec<KnownShard>,
     ) -> Self {
         let (wanted, (requests, receiver)) =
-            (Rc::new(RefCell::new(Wanted { meta, later })), flume::unbounded());
+            (Rc::new(RefCell::new(Wanted { meta, later, new: Vec::new() })), flume::unbounded());
         runtime.spawn(Priority::Control, write(runtime.clone(), store, disk, Rc::clone(&wanted), receiver));
         Self { runtime: runtime.clone(), wanted, requests }
     }
@@ -67,11 +76,15 @@ impl ShardRecord {
         {
             let mut wanted = self.wanted.borrow_mut();
             if meta.last_shard_id == wanted.meta.last_shard_id {
+                wanted.meta = Arc::clone(meta);
                 return Ok(());
             }
             check(&wanted.later, meta)?;
             wanted.later.retain(|it| it.shard.0 > meta.last_shard_id);
-            wanted.meta = Arc::clone(meta);
+            let older = std::mem::replace(&mut wanted.meta, Arc::clone(meta));
+            let changes = meta.groups_changed_since(&older);
+            let shards = changes.iter().filter_map(|it| it.new).flat_map(|it| KnownShard::of_group(it));
+            wanted.new.extend(shards.filter(|it| it.shard.0 > older.last_shard_id));
         }
         let (request, done) = flume::bounded(1);
         let _ = self.requests.send(request);
@@ -92,8 +105,10 @@ async fn write<D: Disk>(
     let (mut waiting, mut has_failed) = (Vec::new(), false);
     loop {
         waiting.extend(requests.drain());
-        let (meta, later) = (Arc::clone(&wanted.borrow().meta), wanted.borrow().later.clone());
-        let results = zip(first.record(&meta, &later), second.record(&meta, &later)).await;
+        let results = {
+            let wanted = wanted.borrow_mut().take();
+            zip(first.record(&wanted), second.record(&wanted)).await
+        };
         waiting.clear();
         let errors = Vec::from_iter([results.0, results.1].into_iter().filter_map(Result::err));
         if let Some(error) = errors.iter().find(|error| error.is_failed_write()) {
@@ -122,22 +137,18 @@ struct Writer<D: Disk> {
 
 struct OpenJournal<D: Disk> {
     journal: Journal<D>,
-    /// The metadata whose shards it has.
-    meta: Arc<ClusterMeta>,
     appends: usize,
 }
 
 impl<D: Disk> Writer<D> {
-    async fn record(&mut self, meta: &Arc<ClusterMeta>, later: &[KnownShard]) -> Result<()> {
+    async fn record(&mut self, Wanted { meta, later, new }: &Wanted) -> Result<()> {
         if meta.last_shard_id == 0 && later.is_empty() {
             return Ok(());
         }
-        let encode = |shards: Vec<KnownShard>| known_shards::encode_records(meta.cluster_id, &shards);
+        let encode = |shards: &[KnownShard]| known_shards::encode_records(meta.cluster_id, shards);
         let (journal, appends) = match self.open.take().filter(|open| open.appends < APPENDS_MAX) {
-            Some(OpenJournal { journal, meta: older, appends }) => {
-                let changes = meta.groups_changed_since(&older);
-                let shards = changes.iter().filter_map(|it| it.new).flat_map(|it| KnownShard::of_group(it));
-                for record in encode(shards.filter(|it| it.shard.0 > older.last_shard_id).collect()) {
+            Some(OpenJournal { journal, appends }) => {
+                for record in encode(new) {
                     journal.append(&record).await?;
                 }
                 (journal, appends + 1)
@@ -145,12 +156,12 @@ impl<D: Disk> Writer<D> {
             None => {
                 let options = JournalOptions::without_preallocation();
                 let (journal, _) = Journal::open(self.disk.clone(), self.dir, options, |_, _| Ok(())).await?;
-                let records = encode(KnownShard::all_of(meta).chain(later.iter().copied()).collect());
+                let records = encode(&Vec::from_iter(KnownShard::all_of(meta).chain(later.iter().copied())));
                 journal.rewrite(&Vec::from_iter(records.iter().map(Vec::as_slice))).await?;
                 (journal, 0)
             }
         };
-        self.open = Some(OpenJournal { journal, meta: Arc::clone(meta), appends });
+        self.open = Some(OpenJournal { journal, appends });
         Ok(())
     }
 }
