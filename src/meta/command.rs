@@ -489,6 +489,18 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns whether this request can create shards, which includes replacing one by an empty one.
+    pub(crate) fn allocates_shard_ids(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateShardGroup { .. }
+                | Self::CreateShardGroupWithRange { .. }
+                | Self::Drop { target: DropTarget::Shard { .. }, .. }
+                | Self::DropShard { .. }
+                | Self::AbandonNode { .. }
+        )
+    }
+
     /// Returns the feature level that the cluster must have before this command is logged. It follows from
     /// the command's number, so that a new command cannot reach a released node.
     pub(crate) fn feature_level(&self) -> u32 {

@@ -272,9 +272,11 @@ impl MetaStore {
         if command.feature_level() > self.current().feature_level {
             return ProposalResult { outcome: Err(MetaError::UpgradeIncomplete), index: 0 };
         }
-        let is_new_group =
-            matches!(command, Command::CreateShardGroup { .. } | Command::CreateShardGroupWithRange { .. });
-        if is_new_group && let Err(failure) = self.ensure_unused_ids().await {
+        // A forced removal cannot wait for the skip, because the lost node may hold the feature level back.
+        if command.allocates_shard_ids()
+            && let Err(failure) = self.ensure_unused_ids().await
+            && !matches!(command, Command::AbandonNode { .. })
+        {
             return failure;
         }
         for _ in 0..=REPLANS_MAX {
@@ -292,7 +294,7 @@ impl MetaStore {
     }
 
     /// Sets the last ids that this node has seen in use. Its metadata may lack them because it lags, or
-    /// because it was restored. [`Self::propose`] has them skipped before it creates a shard group.
+    /// because it was restored. [`Self::propose`] has them skipped before it creates a shard.
     pub fn set_used_ids(&self, group: ShardGroupId, shard: ShardId) {
         self.shared.used_ids.set((group, shard));
     }
@@ -315,7 +317,8 @@ impl MetaStore {
         self.commit(Command::SkipIds { group, shard }).await
     }
 
-    /// Succeeds once the next ids are none of the [used ones](Self::set_used_ids).
+    /// Succeeds once the next ids are none of the [used ones](Self::set_used_ids). A used group id without a
+    /// used shard id has no points to protect, so it is skipped only if the feature level allows that.
     async fn ensure_unused_ids(&self) -> std::result::Result<(), ProposalResult> {
         let check = |result: ProposalResult| if result.outcome.is_ok() { Ok(()) } else { Err(result) };
         if self.lacks_used_ids() && !self.current().supports(Feature::SkippedIds) {
@@ -323,7 +326,11 @@ impl MetaStore {
             let level = self.current().supported_feature_level();
             check(self.commit(Command::RaiseFeatureLevel { level }).await)?;
         }
-        if self.lacks_used_ids() { check(self.skip_used_ids().await) } else { Ok(()) }
+        let ((_, shard), meta) = (self.shared.used_ids.get(), self.current());
+        match shard.0 > meta.last_shard_id || self.lacks_used_ids() && meta.supports(Feature::SkippedIds) {
+            true => check(self.skip_used_ids().await),
+            false => Ok(()),
+        }
     }
 
     async fn commit(&self, command: Command) -> ProposalResult {

@@ -259,7 +259,7 @@ fn truncation_is_reported_unless_at_a_record_boundary() {
 }
 
 #[test]
-fn no_shard_group_is_created_until_used_ids_can_be_skipped() {
+fn no_shard_is_created_until_used_ids_can_be_skipped() {
     let simulation = Simulation::new(1);
     let runtime = simulation.runtime();
     simulation.block_on(async move {
@@ -287,21 +287,30 @@ fn no_shard_group_is_created_until_used_ids_can_be_skipped() {
             let command = Command::Register { registration, replaces, now: 0 };
             store.propose(command).await.outcome.expect("failed to register");
         };
-        let group = || Command::CreateShardGroup {
+        let group = |timestamp| Command::CreateShardGroup {
             database: "db".into(),
             retention_policy: "autogen".into(),
-            timestamp: 0,
-            shards_per_node: 1,
+            timestamp,
+            shards_per_node: 2,
             unreachable: Vec::new(),
         };
         register(5).await;
         store.propose(create("db")).await.outcome.expect("failed to create the database");
-        store.set_used_ids(ShardGroupId(1), ShardId(1));
-        let refusal = store.propose(group()).await.outcome.expect_err("the group took a used id");
-        assert!(matches!(refusal, MetaError::Unavailable(reason) if reason.contains("start all nodes")));
+        // A stray directory has a number, but no shard.
+        store.set_used_ids(ShardGroupId(99), ShardId(0));
+        assert_eq!(store.propose(group(0)).await.outcome.expect("failed to create the group").id, 1);
+
+        store.set_used_ids(ShardGroupId(2), ShardId(4));
+        let drop_shard = || Command::DropShard { id: ShardId(1), now: 0 };
+        for command in [group(1 << 60), drop_shard()] {
+            let refusal = store.propose(command).await.outcome.expect_err("a shard took a used id");
+            assert!(matches!(refusal, MetaError::Unavailable(reason) if reason.contains("start all nodes")));
+        }
 
         // Nothing else has raised the feature level yet.
         register(6).await;
-        assert!(store.propose(group()).await.outcome.expect("failed to create the group").id > 1);
+        store.propose(drop_shard()).await.outcome.expect("failed to drop the shard");
+        assert!(store.current().live_shards().any(|(_, shard)| shard.id > ShardId(4)));
+        assert!(store.propose(group(1 << 60)).await.outcome.expect("failed to create the group").id > 2);
     });
 }

@@ -13,7 +13,7 @@ use tidemark_meta::MetaStore;
 use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_runtime::{Priority, Runtime};
 
-use super::observe::Observation;
+use super::observe::{Observation, later_directories};
 use super::retained;
 use crate::cores::arrivals;
 
@@ -85,7 +85,11 @@ pub(super) async fn protect<D: Disk>(
         return Ok(known);
     }
     let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
-    store.set_used_ids(group, forgotten.iter().map(|it| it.shard).max().unwrap_or(ShardId(0)));
+    let on_disk = match found.later_group {
+        Some(_) => last_shard_of_later_groups(disk, found.last_known()).await?,
+        None => ShardId(0),
+    };
+    store.set_used_ids(group, forgotten.iter().map(|it| it.shard).fold(on_disk, Ord::max));
     if store.lacks_used_ids() {
         // Otherwise the node may only be lagging.
         if is_current {
@@ -101,10 +105,52 @@ pub(super) async fn protect<D: Disk>(
     Ok(known)
 }
 
+/// Returns the last shard with a manifest in the groups after `last_known`, or else 0. This finds the
+/// shards of an earlier release, which keeps no record.
+async fn last_shard_of_later_groups<D: Disk>(
+    disk: &D,
+    last_known: (ShardGroupId, ShardId),
+) -> Result<ShardId> {
+    let mut last = ShardId(0);
+    for group in later_directories(disk, "data", last_known.0.0).await? {
+        for shard in later_directories(disk, &format!("data/{group}"), last_known.1.0).await? {
+            if disk.list(&format!("data/{group}/{shard}")).await?.iter().any(|it| it.name == "manifest") {
+                last = last.max(ShardId(shard));
+            }
+        }
+    }
+    Ok(last)
+}
+
 /// Tries until the metadata is past the used ids. That needs a majority, and the command's feature level.
 async fn skip_ids(runtime: Runtime, store: MetaStore) {
     while store.lacks_used_ids() && store.fatal_error().is_none() {
         store.skip_used_ids().await;
         runtime.sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use futures_lite::future::block_on;
+    use tidemark_engine::disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn only_a_shard_with_an_unallocated_id_counts_as_forgotten() -> Result<()> {
+        for (path, expected) in [
+            ("data/3/9/manifest", 9),
+            ("data/2027", 0),
+            ("data/2027/20270108/notes", 0),
+            // A copy of a group that the metadata knows.
+            ("data/99/3/manifest", 0),
+        ] {
+            let disk = SimDisk::new(1);
+            block_on(disk.create_dir_all(path))?;
+            let last = block_on(last_shard_of_later_groups(&disk, (ShardGroupId(2), ShardId(4))))?;
+            assert_eq!(last, ShardId(expected), "{path}");
+        }
+        Ok(())
     }
 }

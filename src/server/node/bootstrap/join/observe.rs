@@ -26,7 +26,7 @@ pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 pub(super) const WAL_WAS_MISSING: &str = "wal-was-missing";
 
 /// Restored metadata is never this many ids behind, even after a thousand recoveries. A directory with a
-/// larger number is not a shard group.
+/// larger number is neither a shard group nor a shard.
 const FORGOTTEN_IDS_MAX: u64 = 1 << 34;
 
 /// What startup found in the directories.
@@ -72,13 +72,8 @@ pub(super) async fn directories<D: Disk>(
     let is_other_node = |saved: &Identity| owner.is_some_and(|owner| owner.token != saved.token);
     // An identity that no cluster has confirmed is only the token of an unfinished join.
     let saved = Identity::load(disk).await?.filter(|saved| saved.cluster != 0 || !is_other_node(saved));
-    let groups = disk.list("data").await?;
-    let has_shards = groups.iter().any(is_numbered);
-    let ids =
-        groups.iter().filter(|it| it.is_dir && is_numbered(it)).filter_map(|it| it.name.parse::<u64>().ok());
-    let later_group = ids
-        .filter(|id| (1..FORGOTTEN_IDS_MAX).contains(&id.saturating_sub(metadata.last_shard_group_id)))
-        .max();
+    let has_shards = disk.list("data").await?.iter().any(is_numbered);
+    let later_group = later_directories(disk, "data", metadata.last_shard_group_id).await?.into_iter().max();
     let is_other_cluster = |saved: &Identity| {
         metadata.index > 0
             && saved.cluster != metadata.cluster_id
@@ -178,6 +173,13 @@ async fn wal_state<D: Disk>(disk: &D, identity: &Identity) -> Result<Wal> {
         }
     }
     Ok(state)
+}
+
+/// Returns the IDs after `last` that name a directory in `dir`.
+pub(super) async fn later_directories<D: Disk>(disk: &D, dir: &str, last: u64) -> Result<Vec<u64>> {
+    let entries = disk.list(dir).await?;
+    let ids = entries.iter().filter(|it| it.is_dir && is_numbered(it)).filter_map(|it| it.name.parse().ok());
+    Ok(ids.filter(|id: &u64| (1..FORGOTTEN_IDS_MAX).contains(&id.saturating_sub(last))).collect())
 }
 
 /// Returns whether the entry is named after an ID, as the directory of a shard group is.
