@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::data::{ShardGroupId, ShardId};
-use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Corruption, Journal, JournalOptions, Replay};
+use tidemark_engine::disk::{DirEntry, Disk};
+use tidemark_engine::journal::{Corruption, JournalOptions, Replay};
+use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result, binary_struct};
 
 use crate::{ClusterMeta, ShardGroupInfo};
@@ -52,48 +53,26 @@ pub fn encode_records(cluster: u64, shards: &[KnownShard]) -> Vec<Vec<u8>> {
     Vec::from_iter(shards.chunks(SHARDS_PER_RECORD).map(|list| binary::encode(&(cluster, list.to_vec()))))
 }
 
-/// Returns what either copy knows of `cluster`, sorted by shard. `stored` is what the meta directory holds
-/// before the node catches up.
+/// Returns what the node knows of `cluster`, sorted by shard. An unreadable copy is only logged, because the
+/// server replaces it.
 ///
-/// An earlier release uses the WALs without updating the copy beside them. That copy therefore yields to the
-/// shards of `stored` that have no fingerprint.
-pub async fn read<D: Disk>(disk: &D, cluster: u64, stored: &ClusterMeta) -> Vec<KnownShard> {
-    let [mut shards, mut beside_wals] = read_copies(disk, cluster).await;
-    beside_wals.retain(|it| !shards.contains(it));
-    if !beside_wals.is_empty() {
-        let earlier = stored.live_shards().filter(|(group, _)| group.fingerprint == 0);
-        let earlier = HashSet::<_>::from_iter(earlier.map(|(_, shard)| shard.id));
-        shards.extend(beside_wals.into_iter().filter(|it| !earlier.contains(&it.shard)));
-    }
-    Vec::from_iter(shards)
-}
-
-/// Adds the shards whose ids `stored` has yet to allocate to the copy in the data directory. A node does this
-/// before it catches up, so that [`read`] still returns them afterwards.
-pub async fn copy_later_shards<D: Disk>(disk: &D, cluster: u64, stored: &ClusterMeta) -> Result<()> {
-    let [in_data_directory, beside_wals] = read_copies(disk, cluster).await;
-    let missing = beside_wals.difference(&in_data_directory).copied();
-    let later = Vec::from_iter(missing.filter(|it| it.shard.0 > stored.last_shard_id));
-    if later.is_empty() {
-        return Ok(());
-    }
-    let options = JournalOptions::without_preallocation();
-    let (journal, _) = Journal::open(disk.clone(), DIRS[0], options, |_, _| Ok(())).await?;
-    for record in encode_records(cluster, &later) {
-        journal.append(&record).await?;
-    }
-    journal.close().await
-}
-
-/// An unreadable copy is only logged, because the server replaces it.
-async fn read_copies<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
+/// Each copy describes its own directory, so the one beside the WALs counts only for shards with rows there.
+pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
     let mut copies = [BTreeSet::new(), BTreeSet::new()];
     for (dir, shards) in DIRS.into_iter().zip(&mut copies) {
         if let Err(error) = read_copy(disk, dir, cluster, shards).await {
             tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
         }
     }
-    copies
+    let [mut shards, mut beside_wals] = copies;
+    // An unreadable WAL may have rows of any shard. Its replay reports the error.
+    if !beside_wals.is_subset(&shards)
+        && let Ok(with_rows) = wal_shards(disk).await
+    {
+        beside_wals.retain(|it| with_rows.contains(&(it.group, it.shard)));
+    }
+    shards.append(&mut beside_wals);
+    Vec::from_iter(shards)
 }
 
 async fn read_copy<D: Disk>(
@@ -126,72 +105,29 @@ pub fn displaced(known: &[KnownShard], meta: &ClusterMeta) -> Vec<KnownShard> {
     Vec::from_iter(known.iter().copied().filter(|it| live.get(&it.shard).is_some_and(|live| live != it)))
 }
 
-#[cfg(test)]
-mod tests {
-    use futures_lite::future::block_on;
-    use tidemark_engine::data::NodeId;
-    use tidemark_engine::disk::sim::SimDisk;
+/// Returns whether the entry is named after a core, unlike a copy that is named after a date, for example.
+pub fn is_wal(entry: &DirEntry) -> bool {
+    entry.name.parse::<u16>().is_ok_and(|id| id.to_string() == entry.name)
+}
 
-    use super::*;
-    use crate::Command;
-    use crate::apply::apply;
-
-    fn meta_with_shard(feature_level: u32) -> ClusterMeta {
-        let mut meta = ClusterMeta { feature_level, ..ClusterMeta::default() };
-        let (http_address, tcp_address) = ("a:1".into(), "a:2".into());
-        for command in [
-            Command::SetNode {
-                id: NodeId(1),
-                http_address,
-                tcp_address,
-                is_meta: true,
-                is_data: true,
-                cores: 1,
-            },
-            Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true },
-            Command::CreateShardGroup {
-                database: "db".into(),
-                retention_policy: "autogen".into(),
-                timestamp: 0,
-                shards_per_node: 1,
-                unreachable: Vec::new(),
-            },
-        ] {
-            apply(&mut meta, &command).expect("failed to apply a command");
+/// Returns the shards that have rows in any WAL, including shards that were dropped or have moved away.
+pub async fn wal_shards<D: Disk>(disk: &D) -> Result<BTreeSet<(ShardGroupId, ShardId)>> {
+    let mut shards = BTreeSet::new();
+    let entries = disk.list("wal").await?;
+    // A link to a WAL is no directory, and neither is an unrelated file with a number for a name.
+    for entry in entries.iter().filter(|entry| is_wal(entry)) {
+        let Ok(id) = entry.name.parse() else { continue };
+        if !entry.is_dir && disk.list(&format!("wal/{id}")).await.is_err() {
+            continue;
         }
-        meta
-    }
-
-    /// Returns a disk on which only the copy beside the WALs has a shard, and that shard.
-    async fn disk_with_wal_copy() -> Result<(SimDisk, Vec<KnownShard>)> {
-        let (disk, known) = (SimDisk::new(1), Vec::from_iter(KnownShard::all_of(&meta_with_shard(6))));
-        let options = JournalOptions::without_preallocation();
-        let (journal, _) = Journal::open(disk.clone(), DIRS[1], options, |_, _| Ok(())).await?;
-        journal.append(&encode_records(0, &known)[0]).await?;
-        Ok((disk, known))
-    }
-
-    #[test]
-    fn copy_beside_the_wals_yields_to_a_shard_of_an_earlier_release() -> Result<()> {
-        block_on(async {
-            let ((disk, known), earlier) = (disk_with_wal_copy().await?, meta_with_shard(5));
-            copy_later_shards(&disk, 0, &earlier).await?;
-            assert_eq!(read(&disk, 0, &earlier).await, []);
-            assert_eq!(read(&disk, 0, &meta_with_shard(6)).await, known);
-            Ok(())
-        })
-    }
-
-    #[test]
-    fn shard_is_displaced_by_one_without_a_fingerprint_that_arrives_later() -> Result<()> {
-        block_on(async {
-            let (disk, known) = disk_with_wal_copy().await?;
-            let (restored, caught_up) = (ClusterMeta::default(), meta_with_shard(5));
-            copy_later_shards(&disk, 0, &restored).await?;
-            for stored in [&restored, &caught_up] {
-                assert_eq!(displaced(&read(&disk, 0, stored).await, &caught_up), known);
+        let mut replay = WalReplay::open(disk.clone(), id, WalOptions::default()).await?;
+        while let Some(record) = replay.next().await? {
+            for entry in record.entries {
+                if let Entry::Write { shard, group, .. } = entry {
+                    shards.insert((group, shard));
+                }
             }
-            Ok(())
-        })
+        }
     }
+    Ok(shards)
 }

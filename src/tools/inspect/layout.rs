@@ -223,7 +223,7 @@ impl DataLayout {
 
 /// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
 fn without_displacing_groups(disk: &BlockingDisk, mut meta: Arc<ClusterMeta>) -> Arc<ClusterMeta> {
-    let known = block_on(known_shards::read(disk, meta.cluster_id, &meta));
+    let known = block_on(known_shards::read(disk, meta.cluster_id));
     let groups = BTreeSet::from_iter(known_shards::displaced(&known, &meta).iter().map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();

@@ -103,9 +103,25 @@ fn rows_in_a_released_wal_survive_a_new_type_of_a_dropped_field() {
     assert_eq!(counts(&node), before);
 }
 
-/// The state after the meta and data directories, but not the WALs, were returned to release 0.2.0.
+/// Adds a record beside the WALs in which all ids belong to other shards, as if only the meta and data
+/// directories had been returned to release 0.2.0.
+fn add_record_of_other_shards(dir: &Path) {
+    block_on(async {
+        let meta = offline::read(BlockingDisk::new(dir.join("meta")), "journal").await.meta;
+        let mut others = Vec::new();
+        for (group, _) in meta.live_shards() {
+            others.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint: 7, ..group.clone() }));
+        }
+        let (disk, options) = (BlockingDisk::new(dir), JournalOptions::without_preallocation());
+        let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
+        journal.append(&known_shards::encode_records(meta.cluster_id, &others)[0]).await?;
+        journal.close().await
+    })
+    .expect("failed to write the record");
+}
+
 #[test]
-fn outdated_record_beside_the_wals_hides_no_shard() {
+fn record_beside_empty_wals_hides_no_shard() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
     let export = || {
@@ -115,22 +131,20 @@ fn outdated_record_beside_the_wals_hides_no_shard() {
     };
     let before = export();
     assert!(before.contains("CONTEXT-DATABASE:one"), "{before}");
-    block_on(async {
-        let meta = offline::read(BlockingDisk::new(dir.path().join("meta")), "journal").await.meta;
-        let mut outdated = Vec::new();
-        for (group, _) in meta.live_shards() {
-            outdated.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint: 7, ..group.clone() }));
-        }
-        let (disk, options) = (BlockingDisk::new(dir.path()), JournalOptions::without_preallocation());
-        let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
-        journal.append(&known_shards::encode_records(meta.cluster_id, &outdated)[0]).await?;
-        journal.close().await
-    })
-    .expect("failed to write the record");
+    add_record_of_other_shards(dir.path());
     assert_eq!(export(), before);
     let node = Node::start_prepared("[continuous_queries]\nenabled = false\n", prepare);
     let answers = std::fs::read_to_string(archives_dir().join("992af534-stopped.answers"));
     check(&node, &answers.expect("failed to read the expected results"), "with an outdated record");
+}
+
+#[test]
+fn rows_of_other_shards_are_not_replayed_into_released_ones() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = unpack(&archives_dir().join("992af534-killed.tar.gz"), dir.path());
+    add_record_of_other_shards(dir.path());
+    let error = Node::startup_error_with_command("", prepare);
+    assert!(error.contains("to another shard"), "{error}");
 }
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.

@@ -28,17 +28,13 @@ pub(super) async fn save_evidence<D: Disk>(disk: &D, found: &Observation) -> Res
     if found.has_later_replica {
         retained::set_pending(disk).await?;
     }
-    // A node that only lags must start on a full disk.
-    let warn = |error| {
-        tracing::warn!(%error, "failed to record that the metadata lacks some of this node's shards");
-    };
-    let disk = disk.with_claim(Some(Claim::NodeState));
-    let cluster =
-        if found.identity.cluster == 0 { found.metadata.cluster_id } else { found.identity.cluster };
-    known_shards::copy_later_shards(&disk, cluster, &found.metadata).await.unwrap_or_else(warn);
     if found.later_group.is_some() || found.has_later_shard {
         let (group, shard) = found.last_known();
-        disk.create_dir_all(&format!("{LAST_KNOWN}/{group}_{shard}")).await.unwrap_or_else(warn);
+        let marker = format!("{LAST_KNOWN}/{group}_{shard}");
+        // A node that only lags must start on a full disk.
+        if let Err(error) = disk.with_claim(Some(Claim::NodeState)).create_dir_all(&marker).await {
+            tracing::warn!(%error, "failed to record that the metadata lacks some of this node's shards");
+        }
     }
     Ok(())
 }
@@ -64,7 +60,7 @@ pub(super) async fn protect<D: Disk>(
     let meta = store.current();
     let saved = saved_ids(disk).await?;
     let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
-    let known = known_shards::read(disk, meta.cluster_id, &found.metadata).await;
+    let known = known_shards::read(disk, meta.cluster_id).await;
     let displaced = known_shards::displaced(&known, &meta);
     let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
     for live in KnownShard::all_of(&meta) {

@@ -120,7 +120,7 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
-        has_later_shard: known_shards::read(disk, metadata.cluster_id, &metadata)
+        has_later_shard: known_shards::read(disk, metadata.cluster_id)
             .await
             .last()
             .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
@@ -163,7 +163,7 @@ async fn wal_state<D: Disk>(disk: &D, identity: &Identity) -> Result<Wal> {
         return Ok(Wal::Foreign);
     }
     let mut state = Wal::Missing;
-    for entry in entries.iter().filter(|entry| is_wal(entry)) {
+    for entry in entries.iter().filter(|entry| known_shards::is_wal(entry)) {
         match disk.list(&format!("wal/{}", entry.name)).await {
             Ok(files) if files.is_empty() => state = Wal::Empty,
             Ok(_) => return Ok(Wal::Present),
@@ -185,11 +185,6 @@ pub(super) async fn later_directories<D: Disk>(disk: &D, dir: &str, last: u64) -
 /// Returns whether the entry is named after an ID, as the directory of a shard group is.
 fn is_numbered(entry: &DirEntry) -> bool {
     entry.name.parse::<u64>().is_ok_and(|id| id.to_string() == entry.name)
-}
-
-/// Returns whether the entry is named after a core, unlike a copy that is named after a date, for example.
-pub(super) fn is_wal(entry: &DirEntry) -> bool {
-    is_numbered(entry) && entry.name.parse::<u16>().is_ok()
 }
 
 fn label(identity: &Identity) -> String {

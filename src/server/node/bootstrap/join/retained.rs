@@ -12,15 +12,13 @@ use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
-use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::known_shards::{self, KnownShard, wal_shards};
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause};
 
-use super::observe::is_wal;
 use crate::cores::{arrivals, losses};
 use crate::node::bootstrap::identity::Identity;
 
@@ -172,28 +170,6 @@ pub(super) async fn keep<D: Disk>(disk: &D, mut shards: BTreeSet<Shard>) -> Resu
         journal.close().await?;
     }
     Ok(())
-}
-
-/// Returns the shards that have rows in any WAL, including shards that were dropped or have moved away.
-async fn wal_shards<D: Disk>(disk: &D) -> Result<BTreeSet<Shard>> {
-    let mut shards = BTreeSet::new();
-    let entries = disk.list("wal").await?;
-    // A link to a WAL is no directory, and neither is an unrelated file with a number for a name.
-    for entry in entries.iter().filter(|entry| is_wal(entry)) {
-        let Ok(id) = entry.name.parse() else { continue };
-        if !entry.is_dir && disk.list(&format!("wal/{id}")).await.is_err() {
-            continue;
-        }
-        let mut replay = WalReplay::open(disk.clone(), id, WalOptions::default()).await?;
-        while let Some(record) = replay.next().await? {
-            for entry in record.entries {
-                if let Entry::Write { shard, group, .. } = entry {
-                    shards.insert((group, shard));
-                }
-            }
-        }
-    }
-    Ok(shards)
 }
 
 async fn shard_directories<D: Disk>(disk: &D) -> Result<BTreeSet<Shard>> {
