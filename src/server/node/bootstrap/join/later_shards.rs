@@ -82,7 +82,7 @@ pub(super) async fn protect<D: Disk>(
     }
     let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
     let on_disk = match found.later_group {
-        Some(_) => last_shard_of_later_groups(disk, found.last_known()).await?,
+        Some(_) => last_forgotten_shard(disk, found.last_known()).await?,
         None => ShardId(0),
     };
     store.set_used_ids(group, forgotten.iter().map(|it| it.shard).fold(on_disk, Ord::max));
@@ -101,13 +101,11 @@ pub(super) async fn protect<D: Disk>(
     Ok(known)
 }
 
-/// Returns the last shard with a manifest in the groups after `last_known`, or else 0. This finds the
+/// Returns the last shard after `last_known` that has a manifest or rows in a WAL, or else 0. This finds the
 /// shards of an earlier release, which keeps no record.
-async fn last_shard_of_later_groups<D: Disk>(
-    disk: &D,
-    last_known: (ShardGroupId, ShardId),
-) -> Result<ShardId> {
-    let mut last = ShardId(0);
+async fn last_forgotten_shard<D: Disk>(disk: &D, last_known: (ShardGroupId, ShardId)) -> Result<ShardId> {
+    let in_wals = known_shards::wal_shards(disk).await?.into_iter().map(|(_, shard)| shard);
+    let mut last = in_wals.filter(|shard| *shard > last_known.1).max().unwrap_or(ShardId(0));
     for group in later_directories(disk, "data", last_known.0.0).await? {
         for shard in later_directories(disk, &format!("data/{group}"), last_known.1.0).await? {
             if disk.list(&format!("data/{group}/{shard}")).await?.iter().any(|it| it.name == "manifest") {
@@ -130,6 +128,7 @@ async fn skip_ids(runtime: Runtime, store: MetaStore) {
 mod tests {
     use futures_lite::future::block_on;
     use tidemark_engine::disk::sim::SimDisk;
+    use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
 
     use super::*;
 
@@ -144,9 +143,21 @@ mod tests {
         ] {
             let disk = SimDisk::new(1);
             block_on(disk.create_dir_all(path))?;
-            let last = block_on(last_shard_of_later_groups(&disk, (ShardGroupId(2), ShardId(4))))?;
+            let last = block_on(last_forgotten_shard(&disk, (ShardGroupId(2), ShardId(4))))?;
             assert_eq!(last, ShardId(expected), "{path}");
         }
         Ok(())
+    }
+
+    #[test]
+    fn shard_that_is_only_in_a_wal_counts_as_forgotten() -> Result<()> {
+        block_on(async {
+            let disk = SimDisk::new(1);
+            let (wal, _) = WalReplay::open(disk.clone(), 0, WalOptions::default()).await?.finish(0).await?;
+            wal.append(&[Entry::Write { shard: ShardId(5), group: ShardGroupId(3), batch: b"rows" }]).await?;
+            assert_eq!(last_forgotten_shard(&disk, (ShardGroupId(2), ShardId(4))).await?, ShardId(5));
+            assert_eq!(last_forgotten_shard(&disk, (ShardGroupId(3), ShardId(5))).await?, ShardId(0));
+            Ok(())
+        })
     }
 }
