@@ -490,15 +490,15 @@ pub enum Command {
 
 impl Command {
     /// Returns whether this request can create shards, which includes replacing one by an empty one.
-    pub(crate) fn allocates_shard_ids(&self) -> bool {
-        matches!(
-            self,
+    pub(crate) fn allocates_shard_ids(&self, meta: &crate::ClusterMeta) -> bool {
+        match self {
             Self::CreateShardGroup { .. }
-                | Self::CreateShardGroupWithRange { .. }
-                | Self::Drop { target: DropTarget::Shard { .. }, .. }
-                | Self::DropShard { .. }
-                | Self::AbandonNode { .. }
-        )
+            | Self::CreateShardGroupWithRange { .. }
+            | Self::Drop { target: DropTarget::Shard { .. }, .. }
+            | Self::DropShard { .. } => true,
+            Self::AbandonNode { id, .. } => meta.only_replicas_on(*id).next().is_some(),
+            _ => false,
+        }
     }
 
     /// Returns the feature level that the cluster must have before this command is logged. It follows from

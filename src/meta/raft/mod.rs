@@ -272,10 +272,8 @@ impl MetaStore {
         if command.feature_level() > self.current().feature_level {
             return ProposalResult { outcome: Err(MetaError::UpgradeIncomplete), index: 0 };
         }
-        // A forced removal cannot wait for the skip, because the lost node may hold the feature level back.
-        if command.allocates_shard_ids()
+        if command.allocates_shard_ids(&self.current())
             && let Err(failure) = self.ensure_unused_ids().await
-            && !matches!(command, Command::AbandonNode { .. })
         {
             return failure;
         }

@@ -302,7 +302,14 @@ fn no_shard_is_created_until_used_ids_can_be_skipped() {
 
         store.set_used_ids(ShardGroupId(2), ShardId(4));
         let drop_shard = || Command::DropShard { id: ShardId(1), now: 0 };
-        for command in [group(1 << 60), drop_shard()] {
+        let remove = Command::AbandonNode {
+            id: NodeId(1),
+            accepted_index: 0,
+            successors: Vec::new(),
+            version: Default::default(),
+            now: 0,
+        };
+        for command in [group(1 << 60), drop_shard(), remove] {
             let refusal = store.propose(command).await.outcome.expect_err("a shard took a used id");
             assert!(matches!(refusal, MetaError::Unavailable(reason) if reason.contains("start all nodes")));
         }
