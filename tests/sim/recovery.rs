@@ -439,6 +439,25 @@ fn later_replicas_are_kept_if_the_metadata_of_all_nodes_is_restored() {
 }
 
 #[test]
+fn later_replica_outlives_the_drop_of_a_shard_that_is_placed_elsewhere() {
+    simulate_cluster(async |world| {
+        let (snapshots, directories) = replicate_after_a_snapshot(&world, NodeId(1), &[1]).await;
+        for (index, snapshot) in snapshots.iter().enumerate() {
+            let disk = world.disk(index).with_paths_from(snapshot, |path| path.starts_with("journal"));
+            world.set_disk(index, disk);
+        }
+        zip(start(&world, &[0]), start(&world, &[1])).await;
+        sleep(&world, 5).await;
+        let shard = directories[0].split('/').nth(2).expect("not the directory of a shard");
+        execute(&world, 0, &format!("DROP SHARD {shard}")).await;
+        sleep(&world, 5).await;
+        kill(&world, &[0]);
+        start(&world, &[0]).await;
+        assert!(has_tsm_file(&world, 0, &directories[0]));
+    });
+}
+
+#[test]
 fn later_replicas_are_kept_if_the_restored_cluster_has_moved_on() {
     simulate_cluster(async |world| {
         let (snapshots, directories) = replicate_after_a_snapshot(&world, NodeId(2), &[1]).await;

@@ -85,7 +85,7 @@ pub struct InitialState {
     pub has_lost_data: bool,
     /// The replicas whose rows must be kept although a recovered cluster does not list them.
     pub retained: BTreeSet<(ShardGroupId, ShardId)>,
-    /// The groups in which a dropped shard may only share its id with a retained one.
+    /// The groups with a retained shard that this node is not known to own.
     pub unconfirmed_groups: BTreeSet<ShardGroupId>,
     /// The shards in the node's record whose ids `cluster_meta` has yet to allocate.
     pub later_shards: Vec<KnownShard>,

@@ -122,11 +122,11 @@ pub(super) async fn follow_metadata<D: Disk>(
         if let Err(error) = record.admit(&meta).await {
             return server.cores.fence(error.to_string());
         }
-        // A retained shard may only share its id with a dropped one that this node has never seen live.
-        let installed = server.cores.view().current();
+        // Whoever drops a shard does not know of a retained replica that the metadata does not place here.
+        let (installed, node) = (server.cores.view().current(), NodeId(server.cores.node()));
         dropped_shards.retain(|(group, shard)| {
             !unconfirmed_groups.contains(group)
-                || installed.live_group(*group).is_some_and(|group| group.shard(*shard).is_some())
+                || installed.live_group(*group).and_then(|group| group.shard(*shard)?.owner(node)).is_some()
         });
         drop(installed);
         server.install_metadata(meta).await;

@@ -162,7 +162,7 @@ pub(crate) async fn open_meta<D: Disk>(
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
     shard_record::check(&later_shards, &cluster_meta)?;
-    let unconfirmed_groups = retained::unconfirmed_groups(&retained, &before, &later_shards);
+    let unconfirmed_groups = retained::unconfirmed_groups(&retained, &before, node, &later_shards);
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
     Ok((
         meta,

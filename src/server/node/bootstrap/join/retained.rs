@@ -4,7 +4,7 @@
 //! saw it created or moved. That is no evidence of a drop, and the replica may be the only one. Such shards
 //! are *retained*: startup neither removes their files nor discards their WAL entries. That lasts even if the
 //! metadata lists them again, because the operator may yet return to the older copy. Only a drop that the
-//! node applies to a shard that it knows removes them.
+//! node applies to a shard that it owns removes them.
 
 use std::collections::BTreeSet;
 
@@ -99,21 +99,22 @@ pub(super) async fn keep_unlisted<D: Disk>(
     if is_pending { disk.remove_dir(PENDING).await } else { Ok(()) }
 }
 
-/// Returns the groups of the `retained` shards that the meta directory did not have at startup, as `before`.
-/// The drop of a shard with such an id may concern another shard.
+/// Returns the groups of the `retained` shards that the meta directory did not place on `node` at startup, as
+/// `before`. The drop of a shard with such an id may concern another shard, or one that is believed lost.
 pub(super) fn unconfirmed_groups(
     retained: &BTreeSet<Shard>,
     before: &ClusterMeta,
+    node: NodeId,
     known: &[KnownShard],
 ) -> BTreeSet<ShardGroupId> {
     if retained.is_empty() {
         return BTreeSet::new();
     }
-    let mut live = BTreeSet::from_iter(before.live_shards().map(|(group, shard)| (group.id, shard.id)));
+    let mut owned = BTreeSet::from_iter(before.shards_on(node).map(|(group, shard, _)| (group.id, shard.id)));
     for displaced in known_shards::displaced(known, before) {
-        live.remove(&(displaced.group, displaced.shard));
+        owned.remove(&(displaced.group, displaced.shard));
     }
-    retained.difference(&live).map(|(group, _)| *group).collect()
+    retained.difference(&owned).map(|(group, _)| *group).collect()
 }
 
 /// Reminds the operator of the retained shards that have files, and that no version places on `node`.
