@@ -122,7 +122,7 @@ pub(super) async fn follow_metadata<D: Disk>(
         if let Err(error) = record.admit(&meta).await {
             return server.cores.fence(error.to_string());
         }
-        // Whoever drops a shard does not know of a retained replica that the metadata does not place here.
+        // An operator who drops a shard cannot see a retained replica that is not listed here.
         let (installed, node) = (server.cores.view().current(), NodeId(server.cores.node()));
         dropped_shards.retain(|(group, shard)| {
             !unconfirmed_groups.contains(group)
