@@ -53,26 +53,36 @@ pub fn encode_records(cluster: u64, shards: &[KnownShard]) -> Vec<Vec<u8>> {
     Vec::from_iter(shards.chunks(SHARDS_PER_RECORD).map(|list| binary::encode(&(cluster, list.to_vec()))))
 }
 
-/// Returns what the node knows of `cluster`, sorted by shard. An unreadable copy is only logged, because the
-/// server replaces it.
+/// Returns what the node knows of `cluster`, sorted by shard.
+pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
+    let [mut shards, mut only_beside_wals] = read_by_copy(disk, cluster).await;
+    shards.append(&mut only_beside_wals);
+    Vec::from_iter(shards)
+}
+
+/// Returns the shards of the copy in the data directory, and those that only the other copy has. An
+/// unreadable copy is only logged, because the server replaces it.
 ///
 /// Each copy describes its own directory, so the one beside the WALs counts only for shards with rows there.
-pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
-    let mut copies = [BTreeSet::new(), BTreeSet::new()];
-    for (dir, shards) in DIRS.into_iter().zip(&mut copies) {
-        if let Err(error) = read_copy(disk, dir, cluster, shards).await {
+/// If the first copy or a WAL is unreadable, nothing shows which shards those are, and it counts in full.
+pub async fn read_by_copy<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
+    let read = async |dir: &str| {
+        let mut shards = BTreeSet::new();
+        let result = read_copy(disk, dir, cluster, &mut shards).await;
+        if let Err(error) = &result {
             tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
         }
-    }
-    let [mut shards, mut beside_wals] = copies;
-    // An unreadable WAL may have rows of any shard. Its replay reports the error.
-    if !beside_wals.is_subset(&shards)
+        (shards, result.is_ok())
+    };
+    let (in_data_directory, is_complete) = read(DIRS[0]).await;
+    let mut others = &read(DIRS[1]).await.0 - &in_data_directory;
+    if is_complete
+        && !others.is_empty()
         && let Ok(with_rows) = wal_shards(disk).await
     {
-        beside_wals.retain(|it| with_rows.contains(&(it.group, it.shard)));
+        others.retain(|it| with_rows.contains(&(it.group, it.shard)));
     }
-    shards.append(&mut beside_wals);
-    Vec::from_iter(shards)
+    [in_data_directory, others]
 }
 
 async fn read_copy<D: Disk>(

@@ -1,7 +1,7 @@
 //! Tests that data directories written by earlier releases still open and return the same query results.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
@@ -112,27 +112,31 @@ fn add_record_of_other_shards(dir: &Path) {
         for (group, _) in meta.live_shards() {
             others.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint: 7, ..group.clone() }));
         }
-        let (disk, options) = (BlockingDisk::new(dir), JournalOptions::without_preallocation());
-        let (journal, _) = Journal::open(disk, known_shards::DIRS[1], options, |_, _| Ok(())).await?;
-        journal.append(&known_shards::encode_records(meta.cluster_id, &others)[0]).await?;
-        journal.close().await
-    })
-    .expect("failed to write the record");
+        append(dir, known_shards::DIRS[1], &known_shards::encode_records(meta.cluster_id, &others)[0]).await;
+    });
+}
+
+async fn append(dir: &Path, journal: &str, record: &[u8]) {
+    let (disk, options) = (BlockingDisk::new(dir), JournalOptions::without_preallocation());
+    let (journal, _) = Journal::open(disk, journal, options, |_, _| Ok(())).await.expect("failed to open");
+    journal.append(record).await.expect("failed to append");
+    journal.close().await.expect("failed to close");
+}
+
+fn export(prepare: &impl Fn(&mut Command), flags: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+    prepare(command.args(["inspect", "export", "-config", "/dev/null"]).args(flags));
+    command.output().expect("failed to run the export")
 }
 
 #[test]
 fn record_beside_empty_wals_hides_no_shard() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
-    let export = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
-        prepare(command.args(["inspect", "export", "-config", "/dev/null"]));
-        stdout_of_success(&command.output().expect("failed to run the export"))
-    };
-    let before = export();
+    let before = stdout_of_success(&export(&prepare, &[]));
     assert!(before.contains("CONTEXT-DATABASE:one"), "{before}");
     add_record_of_other_shards(dir.path());
-    assert_eq!(export(), before);
+    assert_eq!(stdout_of_success(&export(&prepare, &[])), before);
     let node = Node::start_prepared("[continuous_queries]\nenabled = false\n", prepare);
     let answers = std::fs::read_to_string(archives_dir().join("992af534-stopped.answers"));
     check(&node, &answers.expect("failed to read the expected results"), "with an outdated record");
@@ -143,6 +147,16 @@ fn rows_of_other_shards_are_not_replayed_into_released_ones() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let prepare = unpack(&archives_dir().join("992af534-killed.tar.gz"), dir.path());
     add_record_of_other_shards(dir.path());
+    let error = Node::startup_error_with_command("", prepare);
+    assert!(error.contains("to another shard"), "{error}");
+}
+
+#[test]
+fn record_beside_the_wals_stands_in_for_an_unreadable_one() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
+    add_record_of_other_shards(dir.path());
+    block_on(append(dir.path(), known_shards::DIRS[0], b"invalid"));
     let error = Node::startup_error_with_command("", prepare);
     assert!(error.contains("to another shard"), "{error}");
 }
