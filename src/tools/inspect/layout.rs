@@ -157,7 +157,7 @@ impl DataLayout {
         {
             corruptions.report(format!("{} has no WAL; mount its disks", dir.display()));
         }
-        let metadata = without_displacing_groups(&disk, stored.meta);
+        let metadata = without_displacing_groups(&disk, stored.meta, &corruptions);
         Ok(Self {
             location: dir.to_owned(),
             disk,
@@ -222,9 +222,23 @@ impl DataLayout {
 }
 
 /// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
-fn without_displacing_groups(disk: &BlockingDisk, mut meta: Arc<ClusterMeta>) -> Arc<ClusterMeta> {
-    let known = block_on(known_shards::read(disk, meta.cluster_id));
-    let groups = BTreeSet::from_iter(known_shards::displaced(&known, &meta).iter().map(|it| it.group));
+/// Reports the ids that the WALs and the files use for different shards, because replay would mix those.
+fn without_displacing_groups(
+    disk: &BlockingDisk,
+    mut meta: Arc<ClusterMeta>,
+    corruptions: &CorruptionLog,
+) -> Arc<ClusterMeta> {
+    let [of_files, of_wals] = block_on(known_shards::read_by_copy(disk, meta.cluster_id))
+        .map(|known| known_shards::displaced(&Vec::from_iter(known), &meta));
+    for dir in of_wals.iter().map(|it| shard_dir(ShardRef { group: it.group, shard: it.shard })) {
+        if block_on(disk.list(&dir)).is_ok_and(|files| !files.is_empty()) {
+            corruptions.report(format!(
+                "the WAL may hold rows of another shard with the id of {dir}; to export all of them, move \
+                 that directory out of the data directory, and export again with -unlisted"
+            ));
+        }
+    }
+    let groups = BTreeSet::from_iter(of_files.iter().chain(&of_wals).map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();
         for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {

@@ -147,6 +147,9 @@ fn rows_of_other_shards_are_not_replayed_into_released_ones() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let prepare = unpack(&archives_dir().join("992af534-killed.tar.gz"), dir.path());
     add_record_of_other_shards(dir.path());
+    let output = export(&prepare, &["-unlisted", "found"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("rows of another shard"), "{error}");
     let error = Node::startup_error_with_command("", prepare);
     assert!(error.contains("to another shard"), "{error}");
 }
