@@ -12,7 +12,7 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_meta::{ClusterMeta, ShardInfo};
 
 use super::checks::{g1, g2, g6};
-use super::disks::Contents;
+use super::disks::{self, Contents};
 use super::history::{Action, Cause, History, Key, OperationId, Written};
 use super::names::policy;
 use super::run::Run;
@@ -237,7 +237,10 @@ impl Run {
         };
         let destroyed = select_points(audit, history, removed_hints);
         self.mark_destroyed(history, destroyed, Cause::Removal);
-        let durable = history.durable(&audit.meta);
+        let mut durable = history.durable(&audit.meta);
+        if let Some(newer) = self.unseen_drop(audit, history) {
+            durable.retain(|(_, shard)| newer.live_shards().any(|(_, live)| live.id == shard.id));
+        }
         for (node, previous) in &changed {
             self.check("G2", g2::check_disk(audit, history, &durable, *node, previous));
             self.check("G6", g6::check_disk(audit, history, &durable, *node, previous));
@@ -248,6 +251,15 @@ impl Run {
                 audit.meta.live_shards().filter(|(_, shard)| audit.serving(shard).any(|n| n == node));
             audit.disks[node].served = served.map(|(_, shard)| shard.id).collect();
         }
+    }
+
+    /// Once a client has dropped the database, returns any metadata that is newer than the audit's. A node
+    /// can commit and apply the drop during its startup, before any running node knows of it.
+    fn unseen_drop(&self, audit: &Audit, history: &History) -> Option<Arc<ClusterMeta>> {
+        history.removals().find(|(_, removal)| matches!(removal.action, Action::DropDatabase))?;
+        let unseen = self.nodes().filter(|node| self.world.running(*node).is_none());
+        let stored = unseen.map(|node| disks::read_metadata(&self.world.disk(node)));
+        stored.max_by_key(|meta| meta.index).filter(|meta| meta.index > audit.meta.index)
     }
 
     /// Gives a stopped node a damaged disk, and excuses the writes and deletes that this destroys.

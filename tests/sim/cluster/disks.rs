@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
@@ -13,6 +14,8 @@ use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::{Placement, Store, StoreOptions};
 use tidemark_engine::wal::{Entry, decode_entries};
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::store::offline;
 use tidemark_model::point::put_value;
 use tidemark_model::{FieldType, TimeRange, Value, series_key};
 
@@ -135,6 +138,11 @@ impl Contents {
             self.hints.extend(key.map(|key| (key, row.values.to_vec(), target)));
         }
     }
+}
+
+/// Returns the metadata that `disk` durably holds as committed.
+pub fn read_metadata(disk: &SimDisk) -> Arc<ClusterMeta> {
+    block_on(offline::read(disk.durable_copy(), "journal")).meta
 }
 
 /// Returns the ID of the write that stored `value`, or an ID that no write has.
