@@ -43,7 +43,7 @@ const DEFAULT_SEEDS: u64 = 150;
 
 const STACK_BYTES: usize = 64 << 20;
 
-/// Events that a long run must have seen, besides those of its test. Otherwise it passes vacuously.
+/// Events that the default run must have seen, besides those of its test. Otherwise it passes vacuously.
 const EXPECTED_EVENTS: [&str; 12] = [
     "acknowledged",
     "failed",
@@ -72,10 +72,7 @@ fn cluster_survives_random_operations() {
     expected.extend(
         [Fault::Unreachable, Fault::RestartIsolated, Fault::DiskSlow, Fault::Narrow].map(Fault::name),
     );
-    // Among hundreds of shorter runs, one would miss a case by chance.
-    if env_number("TIDEMARK_CLUSTER_SEEDS", DEFAULT_SEEDS) >= DEFAULT_SEEDS {
-        expected.extend(operations::EXPECTED_CASES);
-    }
+    expected.extend(operations::EXPECTED_CASES);
     with_large_stack(move || {
         run_seeds("cluster_survives_random_operations", Scenario::with_operations, &expected)
     });
@@ -155,7 +152,8 @@ fn run_seeds(test: &str, scenario: fn(u64) -> Scenario, expected_events: &[&str]
             failed.len()
         );
     }
-    if count >= 100 && options.faults.is_none() {
+    // Some events occur only a few times in 100 seeds, so one of many shorter runs would miss them by chance.
+    if count >= DEFAULT_SEEDS && options.faults.is_none() {
         for name in EXPECTED_EVENTS.iter().chain(expected_events) {
             assert!(events.get(name).is_some_and(|count| *count > 0), "never occurred: {name}");
         }

@@ -33,7 +33,7 @@ const RETRY_MS: u64 = 400;
 /// An operation starts within this time, so that some faults start before it.
 const START_MS: u64 = 1_500;
 
-/// Special cases that a long run must have completed, in addition to every operation.
+/// Special cases that the default run must have completed, in addition to every operation.
 pub const EXPECTED_CASES: [&str; 7] = [
     "decommission of the leader",
     "decommission with one replica",
