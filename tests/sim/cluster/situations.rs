@@ -1,17 +1,20 @@
 //! Rare situations in which the cluster once failed, and the scenarios that lead to them.
 //!
 //! A fixed seed would lose its situation whenever the server's timing changes. Each test therefore injects
-//! its fault at the right stage of a decommission, and tries seeds until it has seen the situation.
+//! its fault at the right stage, usually of a decommission, and tries seeds until it has seen the situation.
 
 use std::rc::Rc;
 
 use tidemark_engine::data::NodeId;
 use tidemark_meta::{LossCause, OwnerState, ShardInfo};
 
+use super::disks::read_metadata;
 use super::faults::Fault;
 use super::run::{Options, Run};
 use super::scenario::Scenario;
+use super::world::Shape;
 use super::{run_seed, with_large_stack};
+use crate::oracle::random::Random;
 
 const OCCURRENCES: usize = 3;
 const SEEDS_MAX: u64 = 80;
@@ -97,14 +100,62 @@ fn node_that_has_not_heard_of_its_removal_warns_about_queries() {
     check(4, 2, Situation { fault: Fault::Isolate, trigger: is_unaware, expected });
 }
 
-/// Decommissions one of `nodes` nodes. Every seed must keep the guarantees.
+#[test]
+fn drop_that_the_only_voter_applies_during_its_startup_is_no_loss() {
+    try_seeds(|seed| {
+        let shape = Shape { nodes: 2, meta_nodes: 0, hint_max_age: None };
+        let scenario =
+            Scenario { shape, nodes: 2, replicas: 1, faults: Vec::new(), ..Scenario::with_faults(seed) };
+        let run = Run::new(seed, scenario, &Options::default());
+        run.world.simulation.block_on(drop_database_while_the_only_voter_is_down(Rc::clone(&run)));
+        run
+    });
+}
+
+async fn drop_database_while_the_only_voter_is_down(run: Rc<Run>) {
+    let mut random = Random::new(run.seed);
+    for node in run.nodes() {
+        run.world.start(node, 2).await.expect("failed to form the cluster");
+    }
+    run.restore_database(&mut random).await;
+    run.spawn(Rc::clone(&run).run_writer(Random::new(random.next())));
+    run.sleep_ms(3_000).await;
+    run.kill(0, true);
+    run.audit_disks();
+    let (dropping, client) = (Rc::clone(&run), run.connect(1, &mut random).expect("node 2 is not running"));
+    run.spawn(async move { dropping.drop_database(&client).await });
+    // After such a short outage, the node waits for its clock before it serves.
+    run.sleep_ms(random.below(1_500)).await;
+    // With fewer cores, it also deletes a WAL, and with that the dropped rows.
+    let (starting, values) = (Rc::clone(&run), || run.audit.borrow().disks[0].contents.values.len());
+    let (started, values_before) = (run.spawn(async move { starting.world.start(0, 1).await }), values());
+    while started.is_empty() {
+        if read_metadata(&run.world.disk(0)).databases.is_empty() {
+            // Otherwise the audit would learn of the drop from this node.
+            run.world.kill(1, false);
+        }
+        run.audit_disks();
+        run.count(EVENT, u64::from(values() < values_before && any_shard(&run, |_| true)));
+        run.sleep_ms(WATCH_MS).await;
+    }
+    run.nodes().for_each(|node| run.world.kill(node, false));
+}
+
+/// Decommissions one of `nodes` nodes.
 fn check(nodes: usize, replicas: usize, situation: Situation) {
+    try_seeds(move |seed| {
+        run_seed(seed, Scenario::leading_to(situation, nodes, replicas), &Options::default())
+    });
+}
+
+/// Runs seeds until the situation has occurred a few times. Every seed must keep the guarantees.
+fn try_seeds(simulate: impl Fn(u64) -> Rc<Run> + Send + 'static) {
     with_large_stack(move || {
         let has_situation = |seed: &u64| {
-            let run = run_seed(*seed, Scenario::leading_to(situation, nodes, replicas), &Options::default());
+            let run = simulate(*seed);
             let violations = run.violations.take();
             assert!(violations.is_empty(), "seed {seed} ({}): {violations:?}", run.summary());
-            run.events.take().contains_key(EVENT)
+            has_happened(&run, EVENT)
         };
         let seeds = Vec::from_iter((1..=SEEDS_MAX).filter(has_situation).take(OCCURRENCES));
         println!("the situation occurred with the seeds {seeds:?}");

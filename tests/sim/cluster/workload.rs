@@ -197,12 +197,16 @@ impl Run {
         }
     }
 
+    pub async fn drop_database(&self, client: &Client) {
+        self.may_lack_database.set(true);
+        self.remove(client, Action::DropDatabase, "DROP DATABASE db", "dropped databases").await;
+    }
+
     /// Drops the database once, and creates it whenever it is missing, until the workload ends.
     pub async fn run_database_recreation(self: Rc<Self>, mut random: Random) {
         self.sleep_ms(4_000 + random.below(10_000)).await;
         if let Some(client) = self.connect_to_any(&mut random).filter(|_| self.has_workload.get()) {
-            self.may_lack_database.set(true);
-            self.remove(&client, Action::DropDatabase, "DROP DATABASE db", "dropped databases").await;
+            self.drop_database(&client).await;
         }
         while self.has_workload.get() {
             self.restore_database(&mut random).await;
