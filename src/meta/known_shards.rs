@@ -43,6 +43,11 @@ impl KnownShard {
         })
     }
 
+    /// Returns the ids that name the shard's directory.
+    pub fn ids(&self) -> (ShardGroupId, ShardId) {
+        (self.group, self.shard)
+    }
+
     /// Returns the live shards.
     pub fn all_of(meta: &ClusterMeta) -> impl Iterator<Item = Self> {
         meta.policies().flat_map(|policy| policy.live_groups()).flat_map(|group| Self::of_group(group))
@@ -55,34 +60,48 @@ pub fn encode_records(cluster: u64, shards: &[KnownShard]) -> Vec<Vec<u8>> {
 
 /// Returns what the node knows of `cluster`, sorted by shard.
 pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
-    let [mut shards, mut only_beside_wals] = read_by_copy(disk, cluster).await;
-    shards.append(&mut only_beside_wals);
-    Vec::from_iter(shards)
+    let [mut of_files, mut of_wals] = read_by_directory(disk, cluster).await;
+    of_files.append(&mut of_wals);
+    Vec::from_iter(of_files)
 }
 
-/// Returns the shards of the copy in the data directory, and those that only the other copy has. An
-/// unreadable copy is only logged, because the server replaces it.
+/// Returns the shards of the data directory, and any others that have rows in the WALs. An unreadable copy is
+/// only logged, because the server replaces it.
 ///
-/// Each copy describes its own directory, so the one beside the WALs counts only for shards with rows there.
-/// If the first copy or a WAL is unreadable, nothing shows which shards those are, and it counts in full.
-pub async fn read_by_copy<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
+/// Each copy describes its own directory. But a journal can lose entries without a trace, so the one beside
+/// the WALs also describes the files that the other omits. A data directory without a copy is from an earlier
+/// release, whose files no entry describes.
+pub async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
     let read = async |dir: &str| {
         let mut shards = BTreeSet::new();
-        let result = read_copy(disk, dir, cluster, &mut shards).await;
-        if let Err(error) = &result {
+        if let Err(error) = read_copy(disk, dir, cluster, &mut shards).await {
             tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
         }
-        (shards, result.is_ok())
+        shards
     };
-    let (in_data_directory, is_complete) = read(DIRS[0]).await;
-    let mut others = &read(DIRS[1]).await.0 - &in_data_directory;
-    if is_complete
-        && !others.is_empty()
-        && let Ok(with_rows) = wal_shards(disk).await
-    {
-        others.retain(|it| with_rows.contains(&(it.group, it.shard)));
+    let mut of_files = read(DIRS[0]).await;
+    let others = &read(DIRS[1]).await - &of_files;
+    let mut of_wals = BTreeSet::new();
+    if others.is_empty() {
+        return [of_files, of_wals];
     }
-    [in_data_directory, others]
+    // What is unreadable may hold anything.
+    let copy = Replay::open(disk.clone(), DIRS[0], JournalOptions::without_preallocation()).await;
+    let has_copy = !copy.is_ok_and(|it| it.report().segments == 0);
+    let has_files = async |dir: &str| !disk.list(dir).await.is_ok_and(|files| files.is_empty());
+    let with_rows = wal_shards(disk).await.ok();
+    let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
+    for it in others {
+        if with_rows.as_ref().is_none_or(|shards| shards.contains(&it.ids())) {
+            of_wals.insert(it);
+        } else if has_copy
+            && !described.contains(&it.ids())
+            && has_files(&format!("data/{}/{}", it.group, it.shard)).await
+        {
+            of_files.insert(it);
+        }
+    }
+    [of_files, of_wals]
 }
 
 async fn read_copy<D: Disk>(

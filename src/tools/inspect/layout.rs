@@ -228,7 +228,7 @@ fn without_displacing_groups(
     mut meta: Arc<ClusterMeta>,
     corruptions: &CorruptionLog,
 ) -> Arc<ClusterMeta> {
-    let [of_files, of_wals] = block_on(known_shards::read_by_copy(disk, meta.cluster_id))
+    let [of_files, of_wals] = block_on(known_shards::read_by_directory(disk, meta.cluster_id))
         .map(|known| known_shards::displaced(&Vec::from_iter(known), &meta));
     for dir in of_wals.iter().map(|it| shard_dir(ShardRef { group: it.group, shard: it.shard })) {
         if block_on(disk.list(&dir)).is_ok_and(|files| !files.is_empty()) {

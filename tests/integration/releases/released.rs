@@ -106,13 +106,18 @@ fn rows_in_a_released_wal_survive_a_new_type_of_a_dropped_field() {
 /// Adds a record beside the WALs in which all ids belong to other shards, as if only the meta and data
 /// directories had been returned to release 0.2.0.
 fn add_record_of_other_shards(dir: &Path) {
+    add_record(dir, known_shards::DIRS[1], 7);
+}
+
+/// Records the ids of the metadata's shards in `journal`. Only the fingerprint 0 means the same shards.
+fn add_record(dir: &Path, journal: &str, fingerprint: u64) {
     block_on(async {
         let meta = offline::read(BlockingDisk::new(dir.join("meta")), "journal").await.meta;
-        let mut others = Vec::new();
+        let mut shards = Vec::new();
         for (group, _) in meta.live_shards() {
-            others.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint: 7, ..group.clone() }));
+            shards.extend(KnownShard::of_group(&ShardGroupInfo { fingerprint, ..group.clone() }));
         }
-        append(dir, known_shards::DIRS[1], &known_shards::encode_records(meta.cluster_id, &others)[0]).await;
+        append(dir, journal, &known_shards::encode_records(meta.cluster_id, &shards)[0]).await;
     });
 }
 
@@ -137,6 +142,10 @@ fn record_beside_empty_wals_hides_no_shard() {
     assert!(before.contains("CONTEXT-DATABASE:one"), "{before}");
     add_record_of_other_shards(dir.path());
     assert_eq!(stdout_of_success(&export(&prepare, &[])), before);
+    // As if the first startup had been killed before it completed either copy.
+    let copy = dir.path().join(known_shards::DIRS[0]);
+    std::fs::create_dir(&copy).expect("failed to create the journal's directory");
+    std::fs::write(copy.join("snapshot.tmp"), [1; 4096]).expect("failed to write the incomplete file");
     let node = Node::start_prepared("[continuous_queries]\nenabled = false\n", prepare);
     let answers = std::fs::read_to_string(archives_dir().join("992af534-stopped.answers"));
     check(&node, &answers.expect("failed to read the expected results"), "with an outdated record");
@@ -162,6 +171,27 @@ fn record_beside_the_wals_stands_in_for_an_unreadable_one() {
     block_on(append(dir.path(), known_shards::DIRS[0], b"invalid"));
     let error = Node::startup_error_with_command("", prepare);
     assert!(error.contains("to another shard"), "{error}");
+}
+
+#[test]
+fn record_beside_the_wals_stands_in_for_entries_that_were_lost_without_a_trace() {
+    // The journal takes one for a clean end, and the other for a torn write.
+    for filler in [0, 0xff] {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
+        for journal in known_shards::DIRS {
+            add_record(dir.path(), journal, 7);
+        }
+        let intact = stdout_of_success(&export(&prepare, &["-unlisted", "found"]));
+        assert!(intact.contains("CONTEXT-DATABASE:found"), "{intact}");
+        for file in dir.path().join(known_shards::DIRS[0]).read_dir().expect("failed to list").flatten() {
+            let length = file.metadata().expect("failed to read the size").len();
+            std::fs::write(file.path(), vec![filler; length as usize]).expect("failed to overwrite");
+        }
+        assert_eq!(stdout_of_success(&export(&prepare, &["-unlisted", "found"])), intact);
+        let error = Node::startup_error_with_command("", prepare);
+        assert!(error.contains("to another shard"), "{error}");
+    }
 }
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
