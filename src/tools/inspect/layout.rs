@@ -12,9 +12,10 @@ use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_meta::ClusterMeta;
 use tidemark_meta::identity::Identity;
+use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_meta::store::offline;
-use tidemark_meta::{ClusterMeta, known_shards};
 
 use super::output::CorruptionLog;
 use super::rows::TolerantReader;
@@ -39,6 +40,8 @@ pub(crate) struct DataLayout {
     pub corruptions: CorruptionLog,
     /// The node that the directories belong to, if they name one.
     pub node: Option<NodeId>,
+    /// The shards whose entries in the WALs may belong to other shards than their files do.
+    pub(super) contested: BTreeSet<(ShardGroupId, ShardId)>,
     scope: Scope,
     /// A message for each shard that a snapshot lacks, or has only in part.
     shortfalls: BTreeMap<ShardId, String>,
@@ -135,6 +138,7 @@ impl DataLayout {
             metadata: Arc::new(meta),
             corruptions: CorruptionLog::new(checkout.path()),
             node: None,
+            contested: BTreeSet::new(),
             scope: request.scope,
             shortfalls,
             _lock: None,
@@ -157,13 +161,14 @@ impl DataLayout {
         {
             corruptions.report(format!("{} has no WAL; mount its disks", dir.display()));
         }
-        let metadata = without_displacing_groups(&disk, stored.meta, &corruptions);
+        let (metadata, contested) = without_displacing_groups(&disk, stored.meta, &corruptions);
         Ok(Self {
             location: dir.to_owned(),
             disk,
             metadata,
             corruptions,
             node: identity.map(|it| it.node).filter(|node| node.0 != 0),
+            contested,
             scope,
             shortfalls: BTreeMap::new(),
             _lock: lock,
@@ -222,28 +227,34 @@ impl DataLayout {
 }
 
 /// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
-/// Reports the ids that the WALs and the files use for different shards, because replay would mix those.
+/// Also reports and returns the ids that the WALs and the files use for different shards.
 fn without_displacing_groups(
     disk: &BlockingDisk,
     mut meta: Arc<ClusterMeta>,
     corruptions: &CorruptionLog,
-) -> Arc<ClusterMeta> {
-    let [of_files, of_wals] = block_on(known_shards::read_by_directory(disk, meta.cluster_id))
-        .map(|known| known_shards::displaced(&Vec::from_iter(known), &meta));
-    for dir in of_wals.iter().map(|it| shard_dir(ShardRef { group: it.group, shard: it.shard })) {
+) -> (Arc<ClusterMeta>, BTreeSet<(ShardGroupId, ShardId)>) {
+    let [of_files, of_wals] = block_on(known_shards::read_by_directory(disk, meta.cluster_id));
+    let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
+    let known = Vec::from_iter(&of_files | &of_wals);
+    let displaced = BTreeSet::from_iter(known_shards::displaced(&known, &meta));
+    let mut contested = BTreeSet::new();
+    // Files without an entry are taken for those of the metadata's shard.
+    for it in of_wals.iter().filter(|it| described.contains(&it.ids()) || displaced.contains(it)) {
+        let (dir, group) = (shard_dir(ShardRef { group: it.group, shard: it.shard }), it.group);
         if block_on(disk.list(&dir)).is_ok_and(|files| !files.is_empty()) {
+            contested.insert(it.ids());
             corruptions.report(format!(
-                "the WAL may hold rows of another shard with the id of {dir}; to export all of them, move \
-                 that directory out of the data directory, and export again with -unlisted"
+                "the WAL may hold rows of another shard with the id of {dir}; export with -unlisted to two \
+                 files, one before and one after you move data/{group} out of the data directory"
             ));
         }
     }
-    let groups = BTreeSet::from_iter(of_files.iter().chain(&of_wals).map(|it| it.group));
+    let groups = BTreeSet::from_iter(displaced.iter().map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();
         for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {
             Arc::make_mut(policy).shard_groups.retain(|group| !groups.contains(&group.id));
         }
     }
-    meta
+    (meta, contested)
 }

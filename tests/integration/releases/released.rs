@@ -1,5 +1,6 @@
 //! Tests that data directories written by earlier releases still open and return the same query results.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -192,6 +193,36 @@ fn record_beside_the_wals_stands_in_for_entries_that_were_lost_without_a_trace()
         let error = Node::startup_error_with_command("", prepare);
         assert!(error.contains("to another shard"), "{error}");
     }
+}
+
+#[test]
+fn files_and_wal_rows_of_different_shards_are_exported_separately() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = unpack(&archives_dir().join("992af534-killed.tar.gz"), dir.path());
+    add_record(dir.path(), known_shards::DIRS[0], 7);
+    add_record(dir.path(), known_shards::DIRS[1], 0);
+    let run = || export(&prepare, &["-unlisted", "found"]);
+    let lines = |output: &Output| {
+        BTreeSet::from_iter(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned))
+    };
+    let rename = |from: &str, to: &str| {
+        std::fs::rename(dir.path().join(from), dir.path().join(to)).expect("failed to move a directory");
+    };
+    rename("wal", "moved");
+    let of_files = lines(&run());
+    rename("moved", "wal");
+
+    let before = run();
+    let error = String::from_utf8_lossy(&before.stderr);
+    assert!(!before.status.success() && error.contains("rows of another shard"), "{error}");
+    assert!(of_files.iter().any(|line| line.contains('=')) && of_files.is_subset(&lines(&before)));
+    let named = error.lines().filter_map(|line| line.split_once("you move ")?.1.split(' ').next());
+    for group in BTreeSet::from_iter(named) {
+        rename(group, &group.replace('/', "-"));
+    }
+    let after = run();
+    assert!(after.status.success(), "{}", String::from_utf8_lossy(&after.stderr));
+    assert!(!lines(&after).is_subset(&lines(&before)), "the rows of the WAL were mixed with the files");
 }
 
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
