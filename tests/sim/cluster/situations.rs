@@ -138,6 +138,7 @@ async fn drop_database_while_the_only_voter_is_down(run: Rc<Run>) {
         run.count(EVENT, u64::from(values() < values_before && any_shard(&run, |_| true)));
         run.sleep_ms(WATCH_MS).await;
     }
+    assert_eq!(started.try_recv(), Ok(Ok(())), "the voter failed to start");
     run.nodes().for_each(|node| run.world.kill(node, false));
 }
 
