@@ -6,3 +6,4 @@ mod released_cluster;
 mod released_import;
 mod released_meta;
 mod released_repository;
+mod released_shard_record;
