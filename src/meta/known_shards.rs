@@ -11,7 +11,7 @@ use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::data::{ShardGroupId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
 use tidemark_engine::journal::{Corruption, JournalOptions, Replay};
-use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
+use tidemark_engine::wal::{EntryKind, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result, binary_struct};
 
 use crate::{ClusterMeta, ShardGroupInfo};
@@ -58,20 +58,43 @@ pub fn encode_records(cluster: u64, shards: &[KnownShard]) -> Vec<Vec<u8>> {
     Vec::from_iter(shards.chunks(SHARDS_PER_RECORD).map(|list| binary::encode(&(cluster, list.to_vec()))))
 }
 
-/// Returns what the node knows of `cluster`, sorted by shard.
-pub async fn read<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
-    let [mut of_files, mut of_wals] = read_by_directory(disk, cluster).await;
-    of_files.append(&mut of_wals);
-    Vec::from_iter(of_files)
+/// What the two copies say together.
+#[derive(Debug, Default)]
+pub struct Record {
+    /// Sorted by shard.
+    pub shards: Vec<KnownShard>,
+    /// The ids that the files use for one group and the WALs for another. Replay would mix the two.
+    pub contested: BTreeSet<ShardGroupId>,
 }
 
-/// Returns the shards of the data directory, and any others that have rows in the WALs. An unreadable copy is
-/// only logged, because the server replaces it.
+/// Returns what the node knows of the cluster of `meta`. An unreadable copy is only logged, because the
+/// server replaces it.
+pub async fn read<D: Disk>(disk: &D, meta: &ClusterMeta) -> Record {
+    let [of_files, of_wals] = read_by_directory(disk, meta.cluster_id).await;
+    let mut contested = BTreeSet::new();
+    if !of_wals.is_empty() {
+        let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
+        // Files without an entry are taken for those of the metadata's shard.
+        let displaced = BTreeSet::from_iter(displaced(&Vec::from_iter(of_wals.iter().copied()), meta));
+        for it in of_wals.iter().filter(|it| described.contains(&it.ids()) || displaced.contains(it)) {
+            if may_have_files(disk, &format!("data/{}", it.group)).await {
+                contested.insert(it.group);
+            }
+        }
+    }
+    Record { shards: Vec::from_iter(&of_files | &of_wals), contested }
+}
+
+async fn may_have_files<D: Disk>(disk: &D, dir: &str) -> bool {
+    !disk.list(dir).await.is_ok_and(|files| files.is_empty())
+}
+
+/// Returns the shards of the data directory, and any others that the WALs would change.
 ///
 /// Each copy describes its own directory. But a journal can lose entries without a trace, so the one beside
 /// the WALs also describes the files that the other omits. A data directory without a copy is from an earlier
 /// release, whose files no entry describes.
-pub async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
+async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
     let read = async |dir: &str| {
         let mut shards = BTreeSet::new();
         if let Err(error) = read_copy(disk, dir, cluster, &mut shards).await {
@@ -88,15 +111,14 @@ pub async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<Kno
     // What is unreadable may hold anything.
     let copy = Replay::open(disk.clone(), DIRS[0], JournalOptions::without_preallocation()).await;
     let has_copy = !copy.is_ok_and(|it| it.report().segments == 0);
-    let has_files = async |dir: &str| !disk.list(dir).await.is_ok_and(|files| files.is_empty());
-    let with_rows = wal_shards(disk).await.ok();
+    let changed = shards_with_entries(disk, &[EntryKind::Write, EntryKind::Delete]).await.ok();
     let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
     for it in others {
-        if with_rows.as_ref().is_none_or(|shards| shards.contains(&it.ids())) {
+        if changed.as_ref().is_none_or(|shards| shards.contains(&it.ids())) {
             of_wals.insert(it);
         } else if has_copy
             && !described.contains(&it.ids())
-            && has_files(&format!("data/{}/{}", it.group, it.shard)).await
+            && may_have_files(disk, &format!("data/{}/{}", it.group, it.shard)).await
         {
             of_files.insert(it);
         }
@@ -141,6 +163,13 @@ pub fn is_wal(entry: &DirEntry) -> bool {
 
 /// Returns the shards that have rows in any WAL, including shards that were dropped or have moved away.
 pub async fn wal_shards<D: Disk>(disk: &D) -> Result<BTreeSet<(ShardGroupId, ShardId)>> {
+    shards_with_entries(disk, &[EntryKind::Write]).await
+}
+
+async fn shards_with_entries<D: Disk>(
+    disk: &D,
+    kinds: &[EntryKind],
+) -> Result<BTreeSet<(ShardGroupId, ShardId)>> {
     let mut shards = BTreeSet::new();
     let entries = disk.list("wal").await?;
     // A link to a WAL is no directory, and neither is an unrelated file with a number for a name.
@@ -152,8 +181,9 @@ pub async fn wal_shards<D: Disk>(disk: &D) -> Result<BTreeSet<(ShardGroupId, Sha
         let mut replay = WalReplay::open(disk.clone(), id, WalOptions::default()).await?;
         while let Some(record) = replay.next().await? {
             for entry in record.entries {
-                if let Entry::Write { shard, group, .. } = entry {
-                    shards.insert((group, shard));
+                let (id, kind, _) = entry.parts();
+                if kinds.contains(&kind) {
+                    shards.insert((id.group, id.shard));
                 }
             }
         }

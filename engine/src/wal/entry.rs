@@ -53,7 +53,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the entry's shard, kind and body.
-    pub(crate) fn parts(&self) -> (ShardRef, EntryKind, &'a [u8]) {
+    pub fn parts(&self) -> (ShardRef, EntryKind, &'a [u8]) {
         match *self {
             Self::Write { shard, group, batch } => (ShardRef { shard, group }, EntryKind::Write, batch),
             Self::Delete { shard, group, body } => (ShardRef { shard, group }, EntryKind::Delete, body),

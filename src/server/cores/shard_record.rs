@@ -11,7 +11,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::store::Store;
 use tidemark_meta::ClusterMeta;
-use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::known_shards::{self, KnownShard, Record};
 use tidemark_runtime::{PlainError, Priority, Runtime};
 
 /// How long new shards wait to be recorded before they take writes. A node must follow its metadata even on
@@ -23,8 +23,25 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Each append takes a whole block, so a journal is rewritten after this many.
 const APPENDS_MAX: usize = 256;
 
+/// Returns the recorded shards, unless the metadata, the files and the WALs disagree about one of them.
+pub(crate) fn check_at_startup(
+    record: Record,
+    meta: &ClusterMeta,
+) -> std::result::Result<Vec<KnownShard>, PlainError> {
+    if let Some(group) = record.contested.first() {
+        return Err(format!(
+            "the WAL may hold deletes or rows of another shard group with the id {group}: mount the WAL \
+             directory that belongs to data.dir, or save the points with `tidemarkd inspect export -unlisted \
+             DATABASE`, and follow its advice"
+        )
+        .into());
+    }
+    check(&record.shards, meta)?;
+    Ok(record.shards)
+}
+
 /// Fails if `meta` would make this node serve the files of one of `known` as those of another shard.
-pub(crate) fn check(known: &[KnownShard], meta: &ClusterMeta) -> std::result::Result<(), PlainError> {
+fn check(known: &[KnownShard], meta: &ClusterMeta) -> std::result::Result<(), PlainError> {
     let Some(KnownShard { shard, .. }) = known_shards::displaced(known, meta).pop() else { return Ok(()) };
     Err(format!(
         "the cluster's metadata was restored from an older copy, and has given the id of shard {shard} to \

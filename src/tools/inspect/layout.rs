@@ -14,7 +14,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::identity::Identity;
-use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::known_shards::{self, Record};
 use tidemark_meta::store::offline;
 
 use super::output::CorruptionLog;
@@ -40,8 +40,8 @@ pub(crate) struct DataLayout {
     pub corruptions: CorruptionLog,
     /// The node that the directories belong to, if they name one.
     pub node: Option<NodeId>,
-    /// The shards whose entries in the WALs may belong to other shards than their files do.
-    pub(super) contested: BTreeSet<(ShardGroupId, ShardId)>,
+    /// The groups whose entries in the WALs may belong to other groups than their files do.
+    pub(super) contested: BTreeSet<ShardGroupId>,
     scope: Scope,
     /// A message for each shard that a snapshot lacks, or has only in part.
     shortfalls: BTreeMap<ShardId, String>,
@@ -227,29 +227,23 @@ impl DataLayout {
 }
 
 /// Removes the groups that restored metadata has created with the ids of the shards on `disk`.
-/// Also reports and returns the ids that the WALs and the files use for different shards.
+/// Also reports and returns the ids that the WALs and the files use for different groups.
 fn without_displacing_groups(
     disk: &BlockingDisk,
     mut meta: Arc<ClusterMeta>,
     corruptions: &CorruptionLog,
-) -> (Arc<ClusterMeta>, BTreeSet<(ShardGroupId, ShardId)>) {
-    let [of_files, of_wals] = block_on(known_shards::read_by_directory(disk, meta.cluster_id));
-    let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
-    let known = Vec::from_iter(&of_files | &of_wals);
-    let displaced = BTreeSet::from_iter(known_shards::displaced(&known, &meta));
-    let mut contested = BTreeSet::new();
-    // Files without an entry are taken for those of the metadata's shard.
-    for it in of_wals.iter().filter(|it| described.contains(&it.ids()) || displaced.contains(it)) {
-        let (dir, group) = (shard_dir(ShardRef { group: it.group, shard: it.shard }), it.group);
-        if block_on(disk.list(&dir)).is_ok_and(|files| !files.is_empty()) {
-            contested.insert(it.ids());
-            corruptions.report(format!(
-                "the WAL may hold rows of another shard with the id of {dir}; export with -unlisted to two \
-                 files, one before and one after you move data/{group} out of the data directory"
-            ));
-        }
+) -> (Arc<ClusterMeta>, BTreeSet<ShardGroupId>) {
+    let Record { shards, contested } = block_on(known_shards::read(disk, &meta));
+    for group in &contested {
+        corruptions.report(format!(
+            "the WAL may hold deletes or rows of another shard group with the id {group}; export with \
+             -unlisted twice, to different files and databases: before and after you move data/{group} out \
+             of the data directory"
+        ));
     }
-    let groups = BTreeSet::from_iter(displaced.iter().map(|it| it.group));
+    // The advice relies on `-unlisted` for the files of every contested group.
+    let mut groups = contested.clone();
+    groups.extend(known_shards::displaced(&shards, &meta).iter().map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();
         for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {

@@ -68,7 +68,7 @@ pub(super) fn replay_shards_into_overlay(
     }
     // Replay would apply one shard's writes and deletes to the files of another.
     let contested = layout.contested.clone();
-    let is_wanted = move |id: ShardRef| is_wanted(id) && !contested.contains(&(id.group, id.shard));
+    let is_wanted = move |id: ShardRef| is_wanted(id) && !contested.contains(&id.group);
     let original_disk = layout.disk.clone();
     layout.disk = layout.disk.with_overlay(overlay_dir);
     for id in layout.shards()?.iter().map(|shard| shard.id).filter(|id| is_wanted(*id)) {

@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::Arc;
 
 use futures_lite::future::block_on;
+use tidemark_engine::data::{ShardGroupId, ShardId};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::wal::{Entry, EntryKind, WalOptions, WalReplay};
 use tidemark_meta::ShardGroupInfo;
 use tidemark_meta::known_shards::{self, KnownShard};
 use tidemark_meta::store::offline;
@@ -72,7 +75,7 @@ fn rows_of_other_shards_are_not_replayed_into_released_ones() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("rows of another shard"), "{error}");
     let error = Node::startup_error_with_command("", prepare);
-    assert!(error.contains("to another shard"), "{error}");
+    assert!(error.contains("rows of another shard"), "{error}");
 }
 
 #[test]
@@ -134,4 +137,80 @@ fn files_and_wal_rows_of_different_shards_are_exported_separately() {
     let after = run();
     assert!(after.status.success(), "{}", String::from_utf8_lossy(&after.stderr));
     assert!(!lines(&after).is_subset(&lines(&before)), "the rows of the WAL were mixed with the files");
+}
+
+/// Returns the body of an entry that the released server has logged.
+async fn released_entry(wanted: EntryKind) -> Vec<u8> {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let _ = unpack(&archives_dir().join("992af534-killed.tar.gz"), dir.path());
+    let opened = WalReplay::open(BlockingDisk::new(dir.path()), 0, WalOptions::default()).await;
+    let mut replay = opened.expect("failed to open the WAL");
+    while let Some(record) = replay.next().await.expect("failed to read the WAL") {
+        if let Some((.., body)) = record.entries.iter().map(Entry::parts).find(|it| it.1 == wanted) {
+            return body.to_vec();
+        }
+    }
+    panic!("the WAL has no entry of the kind {wanted:?}");
+}
+
+/// Gives the ids of `data/GROUP/SHARD` to another shard in the WAL directory, and logs one entry for it.
+async fn log_for_another_shard(dir: &Path, (group, shard): (ShardGroupId, ShardId), kind: EntryKind) {
+    let meta = offline::read(BlockingDisk::new(dir.join("meta")), "journal").await.meta;
+    let (template, _) = meta.live_shards().next().expect("the metadata has no shard");
+    // The record of the files agrees with the metadata, if that has the shard.
+    let live = KnownShard::all_of(&meta).find(|it| it.ids() == (group, shard));
+    let with_fingerprint = |fingerprint| {
+        let mut info = ShardGroupInfo { id: group, fingerprint, ..template.clone() };
+        info.shards[0].id = shard;
+        KnownShard::of_group(&info).next().expect("the group has no shard")
+    };
+    let shards = [live.unwrap_or_else(|| with_fingerprint(7)), with_fingerprint(8)];
+    for (journal, known) in known_shards::DIRS.into_iter().zip(shards) {
+        append(dir, journal, &known_shards::encode_records(meta.cluster_id, &[known])[0]).await;
+    }
+    let body = &released_entry(kind).await;
+    let entry = match kind {
+        EntryKind::Write => Entry::Write { shard, group, batch: body },
+        _ => Entry::Delete { shard, group, body },
+    };
+    let opened = WalReplay::open(BlockingDisk::new(dir), 0, WalOptions::default()).await;
+    let (wal, _) = opened.expect("failed to open the WAL").finish(0).await.expect("failed to read the WAL");
+    wal.append(&[entry]).await.expect("failed to append");
+}
+
+/// Checks that the server refuses to start, and leaves the conflict for the export to report.
+fn check_refusal(ids: (u64, u64), kind: EntryKind) {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = Arc::new(unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path()));
+    let files = dir.path().join(format!("data/{}/{}", ids.0, ids.1));
+    if !files.exists() {
+        std::fs::create_dir_all(&files).expect("failed to create the shard's directory");
+        for name in ["manifest", "000000001.tsm"] {
+            std::fs::copy(dir.path().join("data/3/6").join(name), files.join(name)).expect("failed to copy");
+        }
+    }
+    block_on(log_for_another_shard(dir.path(), (ShardGroupId(ids.0), ShardId(ids.1)), kind));
+    let before = export(&*prepare, &["-unlisted", "found"]);
+    let for_server = Arc::clone(&prepare);
+    let error = Node::startup_error_with_command("", move |command| for_server(command));
+    assert!(error.contains(&format!("another shard group with the id {}", ids.0)), "{error}");
+    let after = export(&*prepare, &["-unlisted", "found"]);
+    let error = String::from_utf8_lossy(&after.stderr);
+    assert!(!after.status.success() && error.contains("rows of another shard"), "{error}");
+    assert!(after.stdout.contains(&b'=') && after.stdout == before.stdout);
+}
+
+#[test]
+fn rows_of_another_shard_are_not_replayed_into_files_that_the_metadata_lacks() {
+    check_refusal((100, 200), EntryKind::Write);
+}
+
+#[test]
+fn delete_of_another_shard_is_not_replayed_into_files_that_the_metadata_lacks() {
+    check_refusal((100, 200), EntryKind::Delete);
+}
+
+#[test]
+fn delete_of_another_shard_is_not_replayed_into_a_live_shard() {
+    check_refusal((3, 6), EntryKind::Delete);
 }

@@ -10,7 +10,7 @@ use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{Claim, Disk};
 use tidemark_meta::MetaStore;
-use tidemark_meta::known_shards::{self, KnownShard};
+use tidemark_meta::known_shards::{self, KnownShard, Record};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::observe::{Observation, later_directories};
@@ -56,12 +56,13 @@ pub(super) async fn protect<D: Disk>(
     found: &Observation,
     node: NodeId,
     is_current: bool,
-) -> Result<Vec<KnownShard>> {
+) -> Result<Record> {
     let meta = store.current();
     let saved = saved_ids(disk).await?;
     let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
-    let known = known_shards::read(disk, meta.cluster_id).await;
-    let displaced = known_shards::displaced(&known, &meta);
+    let record = known_shards::read(disk, &meta).await;
+    let known = &record.shards;
+    let displaced = known_shards::displaced(known, &meta);
     let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
     for live in KnownShard::all_of(&meta) {
         forgotten.remove(&live);
@@ -76,9 +77,9 @@ pub(super) async fn protect<D: Disk>(
     for (group, shard) in saved {
         disk.remove_dir(&format!("{LAST_KNOWN}/{group}_{shard}")).await?;
     }
-    if !displaced.is_empty() {
+    if !displaced.is_empty() || !record.contested.is_empty() {
         // The node refuses to start.
-        return Ok(known);
+        return Ok(record);
     }
     let group = forgotten.iter().map(|it| it.group).chain(found.later_group).max().unwrap_or_default();
     let on_disk = match found.later_group {
@@ -98,7 +99,7 @@ pub(super) async fn protect<D: Disk>(
         runtime.spawn(Priority::Control, skip_ids(runtime.clone(), store.clone()));
     }
     arrivals::forget_after(disk, meta.index).await?;
-    Ok(known)
+    Ok(record)
 }
 
 /// Returns the last shard after `last_known` that has a manifest or rows in a WAL, or else 0. This finds the

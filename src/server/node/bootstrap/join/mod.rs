@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tidemark_engine::data::NodeId;
 use tidemark_engine::disk::Disk;
-use tidemark_meta::known_shards::KnownShard;
+use tidemark_meta::known_shards::Record;
 use tidemark_meta::store::recover::is_marked_removed;
 use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
@@ -131,10 +131,10 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let (identity, before) = (found.identity, Arc::clone(&found.metadata));
     let startup = Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found };
-    let mut later_shards = Vec::new();
+    let mut record = Record::default();
     let (node, is_current) = match startup.run(action, peers.as_ref()).await? {
         Progress::Started { node, is_current, known } => {
-            later_shards = known;
+            record = known;
             (node, is_current)
         }
         Progress::MustRestart => {
@@ -161,7 +161,7 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
-    shard_record::check(&later_shards, &cluster_meta)?;
+    let mut later_shards = shard_record::check_at_startup(record, &cluster_meta)?;
     let unconfirmed_groups = retained::unconfirmed_groups(&retained, &before, node, &later_shards);
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
     Ok((
@@ -182,7 +182,7 @@ pub(crate) async fn open_meta<D: Disk>(
 enum Progress<'a> {
     /// `is_current` is whether the node's metadata is known to be up to date, and `known` is its record of
     /// shards.
-    Started { node: NodeId, is_current: bool, known: Vec<KnownShard> },
+    Started { node: NodeId, is_current: bool, known: Record },
     /// The node found no cluster to join, and was selected to bootstrap one for these peers.
     MustBootstrap(&'a BootstrapPeers),
     /// The meta directory now belongs to the cluster that was recovered from this node's.

@@ -120,8 +120,9 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
-        has_later_shard: known_shards::read(disk, metadata.cluster_id)
+        has_later_shard: known_shards::read(disk, &metadata)
             .await
+            .shards
             .last()
             .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
         metadata: Arc::clone(&metadata),
