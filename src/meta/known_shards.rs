@@ -67,10 +67,12 @@ pub struct Record {
     pub contested: BTreeSet<ShardGroupId>,
 }
 
-/// Returns what the node knows of the cluster of `meta`. An unreadable copy is only logged, because the
-/// server replaces it.
+/// Returns what the node knows of the cluster of `meta`, and of those that it was recovered from. A recovery
+/// changes the cluster id, but not the files.
 pub async fn read<D: Disk>(disk: &D, meta: &ClusterMeta) -> Record {
-    let [of_files, of_wals] = read_by_directory(disk, meta.cluster_id).await;
+    let former = meta.recoveries.iter().map(|it| it.former_cluster);
+    let clusters = Vec::from_iter(former.chain([meta.cluster_id]));
+    let [of_files, of_wals] = read_by_directory(disk, &clusters).await;
     let mut contested = BTreeSet::new();
     if !of_wals.is_empty() {
         let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
@@ -85,19 +87,26 @@ pub async fn read<D: Disk>(disk: &D, meta: &ClusterMeta) -> Record {
     Record { shards: Vec::from_iter(&of_files | &of_wals), contested }
 }
 
+/// Returns the shards whose ids `cluster` can have forgotten, sorted. A recovery skips all earlier ids.
+pub async fn read_since_recovery<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownShard> {
+    let [of_files, of_wals] = read_by_directory(disk, &[cluster]).await;
+    Vec::from_iter(&of_files | &of_wals)
+}
+
 async fn may_have_files<D: Disk>(disk: &D, dir: &str) -> bool {
     !disk.list(dir).await.is_ok_and(|files| files.is_empty())
 }
 
-/// Returns the shards of the data directory, and any others that the WALs would change.
+/// Returns the shards of the data directory, and any others that the WALs would change. An unreadable copy is
+/// only logged, because the server replaces it.
 ///
 /// Each copy describes its own directory. But a journal can lose entries without a trace, so the one beside
 /// the WALs also describes the files that the other omits. A data directory without a copy is from an earlier
 /// release, whose files no entry describes.
-async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownShard>; 2] {
+async fn read_by_directory<D: Disk>(disk: &D, clusters: &[u64]) -> [BTreeSet<KnownShard>; 2] {
     let read = async |dir: &str| {
         let mut shards = BTreeSet::new();
-        if let Err(error) = read_copy(disk, dir, cluster, &mut shards).await {
+        if let Err(error) = read_copy(disk, dir, clusters, &mut shards).await {
             tracing::warn!(dir, %error, "failed to read a copy of this node's list of shards");
         }
         shards
@@ -129,7 +138,7 @@ async fn read_by_directory<D: Disk>(disk: &D, cluster: u64) -> [BTreeSet<KnownSh
 async fn read_copy<D: Disk>(
     disk: &D,
     dir: &str,
-    cluster: u64,
+    clusters: &[u64],
     shards: &mut BTreeSet<KnownShard>,
 ) -> Result<()> {
     if disk.list(dir).await?.is_empty() {
@@ -140,7 +149,9 @@ async fn read_copy<D: Disk>(
         let offset = record.sequence;
         let malformed = |Malformed(what)| Error::Corrupted { file: dir.into(), offset, what: what.into() };
         let (owner, list): (u64, Vec<KnownShard>) = binary::decode_exact(record.body).map_err(malformed)?;
-        shards.extend(list.into_iter().filter(|_| owner == cluster));
+        if clusters.contains(&owner) {
+            shards.extend(list);
+        }
     }
     replay.report().corruptions.first().map_or(Ok(()), |Corruption { file, offset, reason, .. }| {
         Err(Error::Corrupted { file: file.clone(), offset: *offset, what: reason.to_string() })

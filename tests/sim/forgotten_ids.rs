@@ -11,7 +11,7 @@ use crate::anti_entropy::sleep;
 use crate::cluster::World;
 use crate::fencing::assert_fenced;
 use crate::outages::node;
-use crate::recovery::{WEEK, assert_sum, execute, has_tsm_file, kill, start, start_cluster, write};
+use crate::recovery::{WEEK, assert_sum, execute, has_tsm_file, kill, recover, start, start_cluster, write};
 use crate::repair::simulate_cluster;
 
 const REFUSAL: &str = "to another shard";
@@ -85,6 +85,39 @@ fn node_refuses_to_start_if_its_shard_ids_were_reused() {
             }
         });
     }
+}
+
+#[test]
+fn node_still_refuses_to_start_after_a_recovery() {
+    simulate_cluster(async |world| {
+        let group = forget_group(&world, RESTORES[0]).await;
+        reuse_ids(&world, group).await;
+        world.start(1, 1).await.expect_err("the node started");
+        kill(&world, &[0, 1]);
+        recover(&world, 0, &[1]).await;
+        start(&world, &[0]).await;
+        let error = world.start(1, 1).await.expect_err("the node started in the recovered cluster");
+        assert!(error.contains(REFUSAL), "{error}");
+    });
+}
+
+#[test]
+fn retained_shards_are_not_served_as_others_after_a_second_restore() {
+    simulate_cluster(async |world| {
+        let group = forget_group(&world, RESTORES[0]).await;
+        let [whole, partial] = [0, 1].map(|index| world.disk(index).durable_copy());
+        // The second startup finds that the ids were skipped, and rewrites the record.
+        for _ in 0..2 {
+            start(&world, &[1, 0]).await;
+            sleep(&world, 5).await;
+            kill(&world, &[0, 1]);
+        }
+        world.set_disk(0, whole);
+        world.set_disk(1, world.disk(1).with_paths_from(&partial, RESTORES[0]));
+        reuse_ids(&world, group).await;
+        let error = world.start(1, 1).await.expect_err("the node started");
+        assert!(error.contains(REFUSAL), "{error}");
+    });
 }
 
 #[test]

@@ -56,7 +56,7 @@ async fn try_to_recover(world: &World, index: usize, keep: &[u64]) -> tidemark_e
     RecoveryPlan::read(&disk, &disk, &keep).await?.execute(&disk, runtime.random(), runtime.wall_ns()).await
 }
 
-async fn recover(world: &World, index: usize, keep: &[u64]) {
+pub(crate) async fn recover(world: &World, index: usize, keep: &[u64]) {
     try_to_recover(world, index, keep).await.expect("failed to recover");
 }
 
@@ -151,6 +151,20 @@ fn former_member_that_never_asks_is_fenced_long_after_the_recovery() {
         assert!(world.running(0).is_some());
         sleep(&world, 10).await;
         assert_removed(&world, 0).await;
+    });
+}
+
+#[test]
+fn kept_node_does_not_retain_the_rows_of_a_dropped_database() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 3, 3).await;
+        execute(&world, 0, "DROP DATABASE db").await;
+        sleep(&world, 3).await;
+        kill(&world, &[0, 1, 2]);
+        recover(&world, 0, &[1]).await;
+        start(&world, &[0, 1]).await;
+        sleep(&world, 5).await;
+        assert!(!has_tsm_file(&world, 1, "data/"));
     });
 }
 

@@ -57,13 +57,20 @@ struct Wanted {
     meta: Arc<ClusterMeta>,
     /// The recorded shards whose ids `meta` has yet to allocate.
     later: Vec<KnownShard>,
+    /// The recorded shards whose files the node retains. They stay recorded, whatever `meta` says.
+    retained: Rc<[KnownShard]>,
     /// The shards that were created since the last call of [`Self::take`].
     new: Vec<KnownShard>,
 }
 
 impl Wanted {
     fn take(&mut self) -> Self {
-        Self { meta: Arc::clone(&self.meta), later: self.later.clone(), new: std::mem::take(&mut self.new) }
+        Self {
+            meta: Arc::clone(&self.meta),
+            later: self.later.clone(),
+            retained: Rc::clone(&self.retained),
+            new: std::mem::take(&mut self.new),
+        }
     }
 }
 
@@ -75,15 +82,17 @@ pub(super) struct ShardRecord {
 }
 
 impl ShardRecord {
-    /// `later` is as in [`Wanted`].
+    /// `later` and `retained` are as in [`Wanted`].
     pub(super) fn start<D: Disk>(
         runtime: &Runtime,
         (store, disk): (Store<D>, D),
         meta: Arc<ClusterMeta>,
         later: Vec<KnownShard>,
+        retained: Vec<KnownShard>,
     ) -> Self {
-        let (wanted, (requests, receiver)) =
-            (Rc::new(RefCell::new(Wanted { meta, later, new: Vec::new() })), flume::unbounded());
+        let wanted =
+            Rc::new(RefCell::new(Wanted { meta, later, retained: retained.into(), new: Vec::new() }));
+        let (requests, receiver) = flume::unbounded();
         runtime.spawn(Priority::Control, write(runtime.clone(), store, disk, Rc::clone(&wanted), receiver));
         Self { runtime: runtime.clone(), wanted, requests }
     }
@@ -158,7 +167,7 @@ struct OpenJournal<D: Disk> {
 }
 
 impl<D: Disk> Writer<D> {
-    async fn record(&mut self, Wanted { meta, later, new }: &Wanted) -> Result<()> {
+    async fn record(&mut self, Wanted { meta, later, retained, new }: &Wanted) -> Result<()> {
         if meta.last_shard_id == 0 && later.is_empty() {
             return Ok(());
         }
@@ -173,7 +182,8 @@ impl<D: Disk> Writer<D> {
             None => {
                 let options = JournalOptions::without_preallocation();
                 let (journal, _) = Journal::open(self.disk.clone(), self.dir, options, |_, _| Ok(())).await?;
-                let records = encode(&Vec::from_iter(KnownShard::all_of(meta).chain(later.iter().copied())));
+                let unlisted = later.iter().chain(retained.iter()).copied();
+                let records = encode(&Vec::from_iter(KnownShard::all_of(meta).chain(unlisted)));
                 journal.rewrite(&Vec::from_iter(records.iter().map(Vec::as_slice))).await?;
                 (journal, 0)
             }

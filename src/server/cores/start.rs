@@ -89,6 +89,8 @@ pub struct InitialState {
     pub unconfirmed_groups: BTreeSet<ShardGroupId>,
     /// The shards in the node's record whose ids `cluster_meta` has yet to allocate.
     pub later_shards: Vec<KnownShard>,
+    /// The recorded shards among `retained`.
+    pub retained_shards: Vec<KnownShard>,
 }
 
 /// The channels that distribute the [`InitialState`].
@@ -212,6 +214,7 @@ pub(crate) async fn open<D: Disk>(
         retained,
         unconfirmed_groups,
         later_shards,
+        retained_shards,
     } = metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
@@ -264,6 +267,7 @@ pub(crate) async fn open<D: Disk>(
             (store.clone(), disk.clone()),
             Arc::clone(&cluster_meta),
             later_shards,
+            retained_shards,
         );
         let follow = follow_metadata(Rc::clone(&server), record, unconfirmed_groups, meta_store.updates());
         runtime.spawn(Priority::Control, follow);

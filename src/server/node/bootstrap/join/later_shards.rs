@@ -61,8 +61,8 @@ pub(super) async fn protect<D: Disk>(
     let saved = saved_ids(disk).await?;
     let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
     let record = known_shards::read(disk, &meta).await;
-    let known = &record.shards;
-    let displaced = known_shards::displaced(known, &meta);
+    let displaced = known_shards::displaced(&record.shards, &meta);
+    let known = known_shards::read_since_recovery(disk, meta.cluster_id).await;
     let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
     for live in KnownShard::all_of(&meta) {
         forgotten.remove(&live);

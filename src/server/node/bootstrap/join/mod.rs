@@ -163,6 +163,8 @@ pub(crate) async fn open_meta<D: Disk>(
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
     let mut later_shards = shard_record::check_at_startup(record, &cluster_meta)?;
     let unconfirmed_groups = retained::unconfirmed_groups(&retained, &before, node, &later_shards);
+    let retained_shards =
+        Vec::from_iter(later_shards.iter().copied().filter(|it| retained.contains(&it.ids())));
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
     Ok((
         meta,
@@ -174,6 +176,7 @@ pub(crate) async fn open_meta<D: Disk>(
             retained,
             unconfirmed_groups,
             later_shards,
+            retained_shards,
         },
     ))
 }

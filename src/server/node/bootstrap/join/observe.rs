@@ -120,9 +120,8 @@ pub(super) async fn directories<D: Disk>(
         accepts_data_loss,
         is_meta_outdated,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
-        has_later_shard: known_shards::read(disk, &metadata)
+        has_later_shard: known_shards::read_since_recovery(disk, metadata.cluster_id)
             .await
-            .shards
             .last()
             .is_some_and(|it| it.shard.0 > metadata.last_shard_id),
         metadata: Arc::clone(&metadata),
