@@ -14,6 +14,10 @@ pub const BACKUP_METADATA_FILE: &str = "catalogue";
 /// An empty directory with this name in the data directory makes even a single node track row versions.
 pub const VERSIONS_MARKER: &str = "needs-versions";
 
+/// A WAL directory is labeled with its node. The label is a directory, so that creating it is atomic, and its
+/// name is this prefix and the node's token. In a cluster, an empty directory in it names the last process.
+pub const WAL_LABEL_PREFIX: &str = "tidemark-node-";
+
 /// Returns whether the directory holds a backup of this or an earlier release.
 pub fn is_backup(path: &Path) -> bool {
     let metadata = path.join(BACKUP_METADATA_FILE);

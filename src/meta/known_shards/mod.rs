@@ -3,13 +3,17 @@
 //! Restored metadata allocates ids a second time. The record tells a node which ids to have skipped, and
 //! whether the cluster has already given one to another shard. There is a copy in the data directory and one
 //! beside the WALs, because either may be restored too.
+//!
+//! A node starts only if its meta, data and WAL directories agree on the shard that each id stands for.
+
+mod earlier_releases;
 
 use std::collections::BTreeSet;
 
 use hashbrown::HashMap;
 use tidemark_engine::data::binary::{self, Malformed};
 use tidemark_engine::data::{ShardGroupId, ShardId};
-use tidemark_engine::disk::{DirEntry, Disk};
+use tidemark_engine::disk::{Claim, DirEntry, Disk};
 use tidemark_engine::journal::{Corruption, JournalOptions, Replay};
 use tidemark_engine::wal::{EntryKind, WalOptions, WalReplay};
 use tidemark_engine::{Error, Result, binary_struct};
@@ -22,13 +26,20 @@ pub const WAL_ENTRY: &str = "tidemark-shards";
 /// The two journals, relative to the data directory. A record is a cluster id and a list of [`KnownShard`]s.
 pub const DIRS: [&str; 2] = ["known-shards", "wal/tidemark-shards"];
 
+/// Restored metadata is never this many ids behind, even after a thousand recoveries. A directory with a
+/// larger number is neither a shard group nor a shard.
+pub const FORGOTTEN_IDS_MAX: u64 = 1 << 34;
+
 const SHARDS_PER_RECORD: usize = 16_384;
+
+/// The WAL entries whose replay changes a shard's points.
+const CHANGES: [EntryKind; 2] = [EntryKind::Write, EntryKind::Delete];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KnownShard {
     pub shard: ShardId,
     pub group: ShardGroupId,
-    /// The fingerprint of the group, plus the shard's position in it.
+    /// The fingerprint of the group.
     fingerprint: u64,
 }
 
@@ -36,10 +47,10 @@ binary_struct!(KnownShard { shard, group, fingerprint });
 
 impl KnownShard {
     pub fn of_group(group: &ShardGroupInfo) -> impl Iterator<Item = Self> {
-        group.shards.iter().zip(0..).map(|(shard, position)| Self {
+        group.shards.iter().map(|shard| Self {
             shard: shard.id,
             group: group.id,
-            fingerprint: group.fingerprint.wrapping_add(position),
+            fingerprint: group.fingerprint,
         })
     }
 
@@ -58,13 +69,28 @@ pub fn encode_records(cluster: u64, shards: &[KnownShard]) -> Vec<Vec<u8>> {
     Vec::from_iter(shards.chunks(SHARDS_PER_RECORD).map(|list| binary::encode(&(cluster, list.to_vec()))))
 }
 
-/// What the two copies say together.
+/// What the data and WAL directories say together.
 #[derive(Debug, Default)]
 pub struct Record {
-    /// Sorted by shard.
+    /// Sorted by shard. An id appears twice only if its group is contested.
     pub shards: Vec<KnownShard>,
-    /// The ids that the files use for one group and the WALs for another. Replay would mix the two.
+    /// The ids that the data directory uses for one group and the WALs for another.
     pub contested: BTreeSet<ShardGroupId>,
+    /// The one of [`DIRS`] whose absence is behind a conflict, if any.
+    missing_copy: Option<&'static str>,
+}
+
+impl Record {
+    /// Returns what to tell the operator if a conflict may only be due to a deleted copy.
+    pub fn missing_copy_advice(&self) -> Option<String> {
+        self.missing_copy.map(|dir| {
+            format!(
+                "data.dir has no {dir}, as if release 0.2.0 or earlier had last used that directory: put \
+                 back the meta, data and WAL directories that belong together, or, if they do and {dir} was \
+                 only deleted or not copied, create it as an empty directory"
+            )
+        })
+    }
 }
 
 /// Returns what the node knows of the cluster of `meta`, and of those that it was recovered from. A recovery
@@ -72,19 +98,34 @@ pub struct Record {
 pub async fn read<D: Disk>(disk: &D, meta: &ClusterMeta) -> Record {
     let former = meta.recoveries.iter().map(|it| it.former_cluster);
     let clusters = Vec::from_iter(former.chain([meta.cluster_id]));
-    let [of_files, of_wals] = read_by_directory(disk, &clusters).await;
+    let [mut of_files, mut of_wals] = read_by_directory(disk, &clusters).await;
+    let unrecorded = earlier_releases::shards(disk, meta).await;
+    of_files.extend(&unrecorded[0]);
+    of_wals.extend(&unrecorded[1]);
+    let shards = Vec::from_iter(&of_files | &of_wals);
+    let displaced = BTreeSet::from_iter(displaced(&shards, meta));
+    let by_shard = HashMap::<_, _>::from_iter(of_files.iter().map(|it| (it.shard, it)));
+    let by_group = HashMap::<_, _>::from_iter(of_files.iter().map(|it| (it.group, it.fingerprint)));
     let mut contested = BTreeSet::new();
-    if !of_wals.is_empty() {
-        let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
-        // Files without an entry are taken for those of the metadata's shard.
-        let displaced = BTreeSet::from_iter(displaced(&Vec::from_iter(of_wals.iter().copied()), meta));
-        for it in of_wals.iter().filter(|it| described.contains(&it.ids()) || displaced.contains(it)) {
-            if may_have_files(disk, &format!("data/{}", it.group)).await {
-                contested.insert(it.group);
-            }
+    for it in &of_wals {
+        if let Some(other) = by_shard.get(&it.shard).filter(|other| **other != it) {
+            contested.extend([it.group, other.group]);
         }
+        let is_other_group = match by_group.get(&it.group) {
+            Some(fingerprint) => *fingerprint != it.fingerprint,
+            // Files without an entry are taken for those of the metadata's shard.
+            None => displaced.contains(it) && may_have_files(disk, it.group).await,
+        };
+        contested.extend(is_other_group.then_some(it.group));
     }
-    Record { shards: Vec::from_iter(&of_files | &of_wals), contested }
+    let is_conflict = |it: &KnownShard| displaced.contains(it) || contested.contains(&it.group);
+    let missing_copy = unrecorded.iter().position(|shards| shards.iter().any(is_conflict)).map(|at| DIRS[at]);
+    Record { shards, contested, missing_copy }
+}
+
+/// Creates the directory of a copy, which shows that a release with a record has used its parent.
+pub async fn create_copy<D: Disk>(disk: &D, dir: &str) -> Result<()> {
+    disk.with_claim(Some(Claim::NodeState)).create_dir_all(dir).await
 }
 
 /// Returns the shards whose ids `cluster` can have forgotten, sorted. A recovery skips all earlier ids.
@@ -93,16 +134,20 @@ pub async fn read_since_recovery<D: Disk>(disk: &D, cluster: u64) -> Vec<KnownSh
     Vec::from_iter(&of_files | &of_wals)
 }
 
-async fn may_have_files<D: Disk>(disk: &D, dir: &str) -> bool {
-    !disk.list(dir).await.is_ok_and(|files| files.is_empty())
+/// Returns false only if the data directory is known to hold nothing of the group.
+pub async fn may_have_files<D: Disk>(disk: &D, group: ShardGroupId) -> bool {
+    !is_empty(disk, &format!("data/{group}")).await
+}
+
+async fn is_empty<D: Disk>(disk: &D, dir: &str) -> bool {
+    disk.list(dir).await.is_ok_and(|files| files.is_empty())
 }
 
 /// Returns the shards of the data directory, and any others that the WALs would change. An unreadable copy is
 /// only logged, because the server replaces it.
 ///
 /// Each copy describes its own directory. But a journal can lose entries without a trace, so the one beside
-/// the WALs also describes the files that the other omits. A data directory without a copy is from an earlier
-/// release, whose files no entry describes.
+/// the WALs also describes the files that the other omits, unless that one was never written.
 async fn read_by_directory<D: Disk>(disk: &D, clusters: &[u64]) -> [BTreeSet<KnownShard>; 2] {
     let read = async |dir: &str| {
         let mut shards = BTreeSet::new();
@@ -120,14 +165,14 @@ async fn read_by_directory<D: Disk>(disk: &D, clusters: &[u64]) -> [BTreeSet<Kno
     // What is unreadable may hold anything.
     let copy = Replay::open(disk.clone(), DIRS[0], JournalOptions::without_preallocation()).await;
     let has_copy = !copy.is_ok_and(|it| it.report().segments == 0);
-    let changed = shards_with_entries(disk, &[EntryKind::Write, EntryKind::Delete]).await.ok();
+    let changed = shards_with_entries(disk, &CHANGES).await.ok();
     let described = BTreeSet::from_iter(of_files.iter().map(KnownShard::ids));
     for it in others {
         if changed.as_ref().is_none_or(|shards| shards.contains(&it.ids())) {
             of_wals.insert(it);
         } else if has_copy
             && !described.contains(&it.ids())
-            && may_have_files(disk, &format!("data/{}/{}", it.group, it.shard)).await
+            && !is_empty(disk, &format!("data/{}/{}", it.group, it.shard)).await
         {
             of_files.insert(it);
         }
@@ -201,3 +246,6 @@ async fn shards_with_entries<D: Disk>(
     }
     Ok(shards)
 }
+
+#[cfg(test)]
+mod tests;

@@ -28,16 +28,44 @@ pub(crate) fn check_at_startup(
     record: Record,
     meta: &ClusterMeta,
 ) -> std::result::Result<Vec<KnownShard>, PlainError> {
-    if let Some(group) = record.contested.first() {
-        return Err(format!(
+    let result = match record.contested.first() {
+        None => check(&record.shards, meta),
+        Some(group) => Err(format!(
             "the WAL may hold deletes or rows of another shard group with the id {group}: mount the WAL \
-             directory that belongs to data.dir, or save the points with `tidemarkd inspect export -unlisted \
-             DATABASE`, and follow its advice"
+             directory that belongs to data.dir, or follow \"Restore only the meta directory\" in the manual"
         )
-        .into());
+        .into()),
+    };
+    match (result, record.missing_copy_advice()) {
+        (Ok(()), _) => Ok(record.shards),
+        (Err(error), None) => Err(error),
+        (Err(error), Some(advice)) => Err(format!("{advice}. Otherwise, {error}").into()),
     }
-    check(&record.shards, meta)?;
-    Ok(record.shards)
+}
+
+/// Replaces both copies before a store opens, so that neither describes new points as those of another
+/// history or of an earlier release. `later` and `retained` are as in [`Wanted`].
+///
+/// A node must start on a full disk, so errors are left to [`ShardRecord`], which writes the copies again.
+pub(crate) async fn save_at_startup<D: Disk>(
+    disk: &D,
+    meta: &Arc<ClusterMeta>,
+    later: &[KnownShard],
+    retained: &[KnownShard],
+) {
+    let wanted =
+        Wanted { meta: Arc::clone(meta), later: later.into(), retained: retained.into(), new: Vec::new() };
+    let save = async |dir: &'static str| {
+        known_shards::create_copy(disk, dir).await?;
+        let mut writer = Writer { disk: disk.clone(), dir, open: None };
+        writer.record(&wanted).await?;
+        let Some(open) = writer.open else { return Ok(()) };
+        open.journal.close().await
+    };
+    let results = zip(save(known_shards::DIRS[0]), save(known_shards::DIRS[1])).await;
+    if let Err(error) = results.0.and(results.1) {
+        tracing::warn!(%error, "failed to update this node's list of shards; it tries again");
+    }
 }
 
 /// Fails if `meta` would make this node serve the files of one of `known` as those of another shard.

@@ -233,7 +233,12 @@ fn without_displacing_groups(
     mut meta: Arc<ClusterMeta>,
     corruptions: &CorruptionLog,
 ) -> (Arc<ClusterMeta>, BTreeSet<ShardGroupId>) {
-    let Record { shards, contested } = block_on(known_shards::read(disk, &meta));
+    let record = block_on(known_shards::read(disk, &meta));
+    record.missing_copy_advice().into_iter().for_each(|advice| errln!("note: {advice}"));
+    let Record { shards, mut contested, .. } = record;
+    // The advice relies on `-unlisted` for the files of every contested group.
+    let mut groups = contested.clone();
+    contested.retain(|group| block_on(known_shards::may_have_files(disk, *group)));
     for group in &contested {
         corruptions.report(format!(
             "the WAL may hold deletes or rows of another shard group with the id {group}; export with \
@@ -241,8 +246,6 @@ fn without_displacing_groups(
              of the data directory"
         ));
     }
-    // The advice relies on `-unlisted` for the files of every contested group.
-    let mut groups = contested.clone();
     groups.extend(known_shards::displaced(&shards, &meta).iter().map(|it| it.group));
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();

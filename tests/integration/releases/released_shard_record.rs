@@ -214,3 +214,44 @@ fn delete_of_another_shard_is_not_replayed_into_files_that_the_metadata_lacks() 
 fn delete_of_another_shard_is_not_replayed_into_a_live_shard() {
     check_refusal((3, 6), EntryKind::Delete);
 }
+
+/// Without its copy, a directory is what release 0.2.0 leaves after it has given the ids to other shards.
+#[test]
+fn directory_of_an_earlier_release_is_not_served_as_a_newer_shard() {
+    for copy in known_shards::DIRS {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let prepare = Arc::new(unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path()));
+        let (for_node, for_error) = (Arc::clone(&prepare), Arc::clone(&prepare));
+        let mut node = Node::start_prepared("", move |command| for_node(command));
+        node.client().query("", "CREATE DATABASE newer");
+        assert_eq!(node.client().write("db=newer", "m v=1 1").status, 204);
+        node.stop();
+        node.restart();
+        assert_eq!(node.client().write("db=newer", "m v=2 2").status, 204);
+        node.kill();
+
+        std::fs::remove_dir_all(dir.path().join(copy)).expect("failed to remove the copy");
+        let advice = format!("data.dir has no {copy}");
+        let error = Node::startup_error_with_command("", move |command| for_error(command));
+        assert!(error.contains(&advice), "{error}");
+        let output = export(&*prepare, &[]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&advice));
+        assert!(!String::from_utf8_lossy(&output.stdout).contains("CONTEXT-DATABASE:newer"));
+
+        std::fs::create_dir(dir.path().join(copy)).expect("failed to create the directory");
+        node.restart();
+        let sum = node.client().query("newer", "SELECT sum(v) FROM m");
+        assert!(sum.contains("[0,3]"), "{sum}");
+    }
+}
+
+#[test]
+fn wal_of_another_shard_is_refused_before_the_shard_has_files() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let prepare = unpack(&archives_dir().join("992af534-stopped.tar.gz"), dir.path());
+    block_on(log_for_another_shard(dir.path(), (ShardGroupId(100), ShardId(200)), EntryKind::Write));
+    let rows = stdout_of_success(&export(&prepare, &["-unlisted", "found"]));
+    assert!(rows.contains("group_100"), "{rows}");
+    let error = Node::startup_error_with_command("", prepare);
+    assert!(error.contains("another shard group with the id 100"), "{error}");
+}

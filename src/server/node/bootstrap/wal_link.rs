@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use futures_lite::future::block_on;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::journal::remove_journal;
+use tidemark_meta::directory_kind::WAL_LABEL_PREFIX;
 use tidemark_meta::known_shards;
 use tidemark_runtime::{ErrorContext, PlainError};
 
@@ -22,10 +23,6 @@ use crate::cores::arrivals;
 /// The stamp's file name in the data directory, and in the WAL directory.
 const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
-
-/// A WAL directory is labeled with its node. The label is a directory, so that creating it is atomic, and its
-/// name is this prefix and the node's token. In a cluster, an empty directory in it names the last process.
-pub(super) const LABEL_PREFIX: &str = "tidemark-node-";
 
 /// Returns the ids of the WALs in a directory, in ascending order.
 pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
@@ -79,6 +76,12 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Plai
             )
             .into());
         }
+        if link.join(known_shards::WAL_ENTRY).is_dir() {
+            // The list of shards was left behind. Without it, the WALs would look like an earlier release's.
+            let creation =
+                block_on(known_shards::create_copy(&BlockingDisk::new(&wal), known_shards::WAL_ENTRY));
+            creation.map_err(PlainError::new)?;
+        }
         if is_link { fs::remove_file(link) } else { remove_vacated_dir(link) }.map_err(with_path)?;
     }
     std::os::unix::fs::symlink(&wal, link).map_err(|error| with_path(error).into())
@@ -90,7 +93,7 @@ fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        if [LABEL_PREFIX, arrivals::PREFIX].iter().any(|it| name.as_bytes().starts_with(it.as_bytes())) {
+        if [WAL_LABEL_PREFIX, arrivals::PREFIX].iter().any(|it| name.as_bytes().starts_with(it.as_bytes())) {
             fs::read_dir(entry.path())?.try_for_each(|mark| fs::remove_dir(mark?.path()))?;
             fs::remove_dir(entry.path())?;
         } else if name == known_shards::WAL_ENTRY {
@@ -216,6 +219,7 @@ mod tests {
         fs::rename(link.join("0"), path("new/0")).unwrap();
         link_wal(&link, &path("new"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
+        assert!(link.join(known_shards::WAL_ENTRY).is_dir());
         // Move the whole WAL directory again.
         fs::remove_dir_all(path("old")).unwrap();
         fs::rename(path("new"), path("old")).unwrap();

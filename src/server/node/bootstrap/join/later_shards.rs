@@ -64,6 +64,8 @@ pub(super) async fn protect<D: Disk>(
     let displaced = known_shards::displaced(&record.shards, &meta);
     let known = known_shards::read_since_recovery(disk, meta.cluster_id).await;
     let mut forgotten = HashSet::<_>::from_iter(known.iter().copied().filter(|it| it.shard > last_known.1));
+    // The record also has the shards of an earlier release.
+    forgotten.extend(record.shards.iter().filter(|it| it.shard.0 > meta.last_shard_id));
     for live in KnownShard::all_of(&meta) {
         forgotten.remove(&live);
     }
@@ -103,7 +105,7 @@ pub(super) async fn protect<D: Disk>(
 }
 
 /// Returns the last shard after `last_known` that has a manifest or rows in a WAL, or else 0. This finds the
-/// shards of an earlier release, which keeps no record.
+/// shards that the record lacks.
 async fn last_forgotten_shard<D: Disk>(disk: &D, last_known: (ShardGroupId, ShardId)) -> Result<ShardId> {
     let in_wals = known_shards::wal_shards(disk).await?.into_iter().map(|(_, shard)| shard);
     let mut last = in_wals.filter(|shard| *shard > last_known.1).max().unwrap_or(ShardId(0));

@@ -166,6 +166,7 @@ pub(crate) async fn open_meta<D: Disk>(
     let retained_shards =
         Vec::from_iter(later_shards.iter().copied().filter(|it| retained.contains(&it.ids())));
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
+    shard_record::save_at_startup(data_disk, &cluster_meta, &later_shards, &retained_shards).await;
     Ok((
         meta,
         start::InitialState {

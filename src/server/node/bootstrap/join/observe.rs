@@ -10,24 +10,21 @@ use std::sync::Arc;
 use tidemark_engine::Result;
 use tidemark_engine::data::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::disk::{DirEntry, Disk};
-use tidemark_meta::{ClusterMeta, MemberInfo, MetaStore, known_shards};
+use tidemark_meta::directory_kind::WAL_LABEL_PREFIX;
+use tidemark_meta::known_shards::{self, FORGOTTEN_IDS_MAX};
+use tidemark_meta::{ClusterMeta, MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
 use super::lineage::Lineage;
 use crate::cores::arrivals;
 use crate::node::bootstrap::identity::Identity;
-use crate::node::bootstrap::wal_link::LABEL_PREFIX;
 
 /// The operator creates this directory in an empty data directory to confirm that the old one is lost.
 pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// Exists in the data directory after a startup was refused because a labeled WAL directory had no WAL.
 pub(super) const WAL_WAS_MISSING: &str = "wal-was-missing";
-
-/// Restored metadata is never this many ids behind, even after a thousand recoveries. A directory with a
-/// larger number is neither a shard group nor a shard.
-const FORGOTTEN_IDS_MAX: u64 = 1 << 34;
 
 /// What startup found in the directories.
 pub(super) struct Observation {
@@ -106,7 +103,7 @@ pub(super) async fn directories<D: Disk>(
         data == Data::Missing && disk.list("").await?.iter().any(|entry| entry.name == ACCEPT_DATA_LOSS);
     let has_only_replica =
         !accepts_data_loss && metadata.irreplaceable_shards_on(identity.node).next().is_some();
-    let is_labeled = disk.list("wal").await?.iter().any(|entry| entry.name == label(&identity));
+    let is_labeled = is_labeled(disk, &identity).await?;
     let was_wal_missing = disk.list("").await?.iter().any(|entry| entry.name == WAL_WAS_MISSING);
     let is_wal_replaced = wal == Wal::Empty && (!is_labeled || was_wal_missing);
     let has_points = has_shards || metadata.shards_on(identity.node).next().is_some();
@@ -159,7 +156,7 @@ fn meta_state(store: &MetaStore, node: NodeId, joins: bool) -> Meta {
 
 async fn wal_state<D: Disk>(disk: &D, identity: &Identity) -> Result<Wal> {
     let (entries, own_label) = (disk.list("wal").await?, label(identity));
-    if entries.iter().any(|entry| entry.name.starts_with(LABEL_PREFIX) && entry.name != own_label) {
+    if entries.iter().any(|entry| entry.name.starts_with(WAL_LABEL_PREFIX) && entry.name != own_label) {
         return Ok(Wal::Foreign);
     }
     let mut state = Wal::Missing;
@@ -188,7 +185,11 @@ fn is_numbered(entry: &DirEntry) -> bool {
 }
 
 fn label(identity: &Identity) -> String {
-    format!("{LABEL_PREFIX}{:016x}", identity.token)
+    format!("{WAL_LABEL_PREFIX}{:016x}", identity.token)
+}
+
+async fn is_labeled<D: Disk>(disk: &D, identity: &Identity) -> Result<bool> {
+    Ok(disk.list("wal").await?.iter().any(|entry| entry.name == label(identity)))
 }
 
 pub(super) fn label_path(identity: &Identity) -> String {
@@ -198,8 +199,7 @@ pub(super) fn label_path(identity: &Identity) -> String {
 /// Records that the WAL is missing although its label is left. An empty replacement would otherwise look like
 /// a WAL that was never written to.
 pub(super) async fn record_missing_wal<D: Disk>(disk: &D, identity: &Identity) {
-    let entries = disk.list("wal").await.unwrap_or_default();
-    if entries.iter().any(|entry| entry.name == label(identity))
+    if is_labeled(disk, identity).await.unwrap_or(false)
         && let Err(error) = disk.create_dir_all(WAL_WAS_MISSING).await
     {
         tracing::warn!(%error, "failed to record that the WAL is missing; SHOW LOSS may not list it");
@@ -213,5 +213,9 @@ pub(super) async fn create_wal<D: Disk>(disk: &D, state: State) -> Result<()> {
 
 /// Step 3: records which node the WAL belongs to.
 pub(super) async fn label_wal<D: Disk>(disk: &D, identity: &Identity) -> Result<()> {
+    if !is_labeled(disk, identity).await? {
+        // A label without a record of shards would mark the WAL as that of an earlier release.
+        known_shards::create_copy(disk, known_shards::DIRS[1]).await?;
+    }
     disk.create_dir_all(&label_path(identity)).await
 }
