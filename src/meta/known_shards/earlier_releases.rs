@@ -9,18 +9,22 @@ use hashbrown::{HashMap, HashSet};
 use tidemark_engine::data::{ShardGroupId, ShardId};
 use tidemark_engine::disk::Disk;
 
-use super::{CHANGES, DIRS, FORGOTTEN_IDS_MAX, KnownShard, WAL_ENTRY, shards_with_entries};
+use super::{CHANGES, DIRS, FORGOTTEN_IDS_MAX, KnownShard, WAL_ENTRY, may_have_files, shards_with_entries};
 use crate::ClusterMeta;
 use crate::directory_kind::WAL_LABEL_PREFIX;
 
 type Ids = (ShardGroupId, ShardId);
 
-/// Returns the shards of the data directory and those of the WALs. Each is empty if it has a copy. What is
-/// unreadable is left out, because the store fails to read it too.
+/// Returns the shards of the data directory and those of the WALs. Each is empty if it has a copy. An
+/// unreadable WAL is left out, because the store fails to read it too.
 pub(super) async fn shards<D: Disk>(disk: &D, meta: &ClusterMeta) -> [BTreeSet<KnownShard>; 2] {
     let mut found = [BTreeSet::new(), BTreeSet::new()];
     if !names(disk, "").await.iter().any(|name| name == DIRS[0]) {
         found[0] = without_renumbered_copies(shards_with_manifests(disk).await, meta);
+        // A group can have field types before it has a manifest.
+        for newer in KnownShard::all_of(meta).filter(|it| it.fingerprint != 0) {
+            found[0].extend(may_have_files(disk, newer.group).await.then_some(newer.ids()));
+        }
     }
     // An operator may move only the WALs themselves, which leaves the label behind too.
     let wal = names(disk, "wal").await;

@@ -76,20 +76,18 @@ pub struct Record {
     pub shards: Vec<KnownShard>,
     /// The ids that the data directory uses for one group and the WALs for another.
     pub contested: BTreeSet<ShardGroupId>,
-    /// The one of [`DIRS`] whose absence is behind a conflict, if any.
-    missing_copy: Option<&'static str>,
+    /// Those of [`DIRS`] whose absence is behind a conflict.
+    missing_copies: Vec<&'static str>,
 }
 
 impl Record {
     /// Returns what to tell the operator if a conflict may only be due to a deleted copy.
     pub fn missing_copy_advice(&self) -> Option<String> {
-        self.missing_copy.map(|dir| {
-            format!(
-                "data.dir has no {dir}, as if release 0.2.0 or earlier had last used that directory: put \
-                 back the meta, data and WAL directories that belong together, or, if they do and {dir} was \
-                 only deleted or not copied, create it as an empty directory"
-            )
-        })
+        let dirs = Some(self.missing_copies.join(" and no ")).filter(|it| !it.is_empty())?;
+        Some(format!(
+            "data.dir has no {dirs}, as after release 0.2.0 or earlier: put back the meta, data and WAL \
+             directories that belong together, or, if they do, create what is missing as an empty directory"
+        ))
     }
 }
 
@@ -119,8 +117,9 @@ pub async fn read<D: Disk>(disk: &D, meta: &ClusterMeta) -> Record {
         contested.extend(is_other_group.then_some(it.group));
     }
     let is_conflict = |it: &KnownShard| displaced.contains(it) || contested.contains(&it.group);
-    let missing_copy = unrecorded.iter().position(|shards| shards.iter().any(is_conflict)).map(|at| DIRS[at]);
-    Record { shards, contested, missing_copy }
+    let missing = DIRS.into_iter().zip(&unrecorded).filter(|(_, shards)| shards.iter().any(is_conflict));
+    let missing_copies = missing.map(|(dir, _)| dir).collect();
+    Record { shards, contested, missing_copies }
 }
 
 /// Creates the directory of a copy, which shows that a release with a record has used its parent.

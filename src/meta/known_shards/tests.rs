@@ -136,9 +136,21 @@ fn deleted_copy_is_named_and_an_empty_directory_replaces_it() -> Result<()> {
     for missing in DIRS {
         let [data, wal] = DIRS.map(|dir| Directory { shard, has_points: true, has_copy: dir != missing });
         let disk = block_on(disk_with(data, wal))?;
-        assert_eq!(block_on(read(&disk, &meta)).missing_copy, Some(missing));
+        assert_eq!(block_on(read(&disk, &meta)).missing_copies, [missing]);
         block_on(disk.create_dir_all(missing))?;
         assert!(is_accepted(&block_on(read(&disk, &meta)), &meta));
+    }
+    Ok(())
+}
+
+#[test]
+fn field_types_of_an_earlier_release_are_not_used_for_a_newer_group() -> Result<()> {
+    let old = Directory { shard: None, has_points: false, has_copy: false };
+    let disk = block_on(disk_with(old, old))?;
+    block_on(disk.create_dir_all("data/2/fields"))?;
+    for (live, expected) in [(RIVALS[0], true), (RIVALS[1], false)] {
+        let meta = metadata(Some(live));
+        assert_eq!(is_accepted(&block_on(read(&disk, &meta)), &meta), expected);
     }
     Ok(())
 }

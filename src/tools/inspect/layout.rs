@@ -234,7 +234,7 @@ fn without_displacing_groups(
     corruptions: &CorruptionLog,
 ) -> (Arc<ClusterMeta>, BTreeSet<ShardGroupId>) {
     let record = block_on(known_shards::read(disk, &meta));
-    record.missing_copy_advice().into_iter().for_each(|advice| errln!("note: {advice}"));
+    record.missing_copy_advice().into_iter().for_each(|advice| corruptions.report(advice));
     let Record { shards, mut contested, .. } = record;
     // The advice relies on `-unlisted` for the files of every contested group.
     let mut groups = contested.clone();
@@ -247,6 +247,9 @@ fn without_displacing_groups(
         ));
     }
     groups.extend(known_shards::displaced(&shards, &meta).iter().map(|it| it.group));
+    for group in groups.difference(&contested) {
+        errln!("note: the directories use the id {group} for different shard groups; see -unlisted");
+    }
     if !groups.is_empty() {
         let databases = Arc::make_mut(&mut meta).databases.iter_mut();
         for policy in databases.flat_map(|it| &mut Arc::make_mut(it).retention_policies) {

@@ -235,7 +235,7 @@ fn directory_of_an_earlier_release_is_not_served_as_a_newer_shard() {
         let error = Node::startup_error_with_command("", move |command| for_error(command));
         assert!(error.contains(&advice), "{error}");
         let output = export(&*prepare, &[]);
-        assert!(String::from_utf8_lossy(&output.stderr).contains(&advice));
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(&advice));
         assert!(!String::from_utf8_lossy(&output.stdout).contains("CONTEXT-DATABASE:newer"));
 
         std::fs::create_dir(dir.path().join(copy)).expect("failed to create the directory");

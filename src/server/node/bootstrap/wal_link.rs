@@ -76,8 +76,8 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Plai
             )
             .into());
         }
-        if link.join(known_shards::WAL_ENTRY).is_dir() {
-            // The list of shards was left behind. Without it, the WALs would look like an earlier release's.
+        if link.join(known_shards::WAL_ENTRY).is_dir() && !has_label(link) {
+            // The label was moved without the list of shards, which would suggest an earlier release.
             let creation =
                 block_on(known_shards::create_copy(&BlockingDisk::new(&wal), known_shards::WAL_ENTRY));
             creation.map_err(PlainError::new)?;
@@ -85,6 +85,11 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Plai
         if is_link { fs::remove_file(link) } else { remove_vacated_dir(link) }.map_err(with_path)?;
     }
     std::os::unix::fs::symlink(&wal, link).map_err(|error| with_path(error).into())
+}
+
+fn has_label(dir: &Path) -> bool {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name().as_bytes().starts_with(WAL_LABEL_PREFIX.as_bytes()))
 }
 
 /// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label and the
@@ -201,6 +206,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn list_of_shards_is_created_only_beside_a_label_that_was_moved_away_from_it() {
+        for is_label_moved in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = |name: &str| dir.path().join(name);
+            let left_behind = if is_label_moved { "wal" } else { "wal/tidemark-node-01" };
+            for name in ["new/0", "new/tidemark-node-01", known_shards::DIRS[1], left_behind] {
+                fs::create_dir_all(path(name)).unwrap();
+            }
+            link_wal(&path("wal"), &path("new"), false).unwrap();
+            assert_eq!(path(known_shards::DIRS[1]).is_dir(), is_label_moved);
+        }
+    }
+
+    #[test]
     fn moved_wal_is_relinked() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
@@ -219,7 +238,6 @@ mod tests {
         fs::rename(link.join("0"), path("new/0")).unwrap();
         link_wal(&link, &path("new"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
-        assert!(link.join(known_shards::WAL_ENTRY).is_dir());
         // Move the whole WAL directory again.
         fs::remove_dir_all(path("old")).unwrap();
         fs::rename(path("new"), path("old")).unwrap();
