@@ -498,6 +498,43 @@ fn shards_that_restored_metadata_has_forgotten_are_set_apart_and_can_be_exported
 }
 
 #[test]
+fn shard_survives_the_metadata_of_a_copy_that_has_dropped_its_id() {
+    for is_killed in [false, true] {
+        let mut node = node_with_point();
+        node.stop();
+        let snapshot = tempfile::tempdir_in(node.data_root()).expect("failed to create a directory");
+        copy_directories(&node, snapshot.path());
+        let write = |node: &mut Node, database: &str| {
+            node.restart();
+            node.client().query("", &format!("CREATE DATABASE {database}"));
+            assert_eq!(node.client().write(&format!("db={database}"), "m v=7 1").status, 204);
+        };
+        write(&mut node, "dropped");
+        node.client().query("", "DROP DATABASE dropped");
+        node.stop();
+        let copy = move_aside(&node, &["meta"]);
+        move_in(&node, &snapshot, &ALL);
+        write(&mut node, "kept");
+        if is_killed {
+            node.kill();
+        } else {
+            node.stop();
+        }
+        let own = move_aside(&node, &["meta"]);
+        for meta in [copy, own] {
+            move_in(&node, &meta, &["meta"]);
+            for _ in 0..2 {
+                node.restart();
+                node.stop();
+            }
+        }
+        node.restart();
+        let points = node.client().query("kept", "SELECT v FROM m");
+        assert!(points.contains("[[1,7]]"), "{points}");
+    }
+}
+
+#[test]
 fn forgotten_shards_survive_a_return_to_the_newer_metadata_and_back() {
     let mut node = node_with_point();
     node.stop();

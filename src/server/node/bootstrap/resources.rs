@@ -11,6 +11,7 @@ use tidemark_runtime::host::Host;
 use tidemark_runtime::{ErrorContext, PlainError};
 
 use super::io_backend::IoBackend;
+use super::join::last_run;
 use super::wal_link::{claim_wal, link_wal, wal_ids};
 use crate::cores::memory::FIXED_BYTES_MAX;
 
@@ -164,7 +165,8 @@ pub(crate) fn restrict_meta(meta: &Path) {
         tidemark_engine::disk::reserve::FILE_NAME,
         tidemark_engine::disk::reserve::SPARES_NAME,
     ];
-    if entries(meta).all(|entry| expected.iter().any(|name| entry.file_name() == *name)) {
+    let is_own = |name: &str| expected.contains(&name) || last_run::is_mark(name);
+    if entries(meta).all(|entry| entry.file_name().to_str().is_some_and(is_own)) {
         restrict(meta, 0o700);
     }
     let journal = meta.join("journal");

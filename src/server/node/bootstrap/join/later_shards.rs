@@ -59,7 +59,11 @@ pub(super) async fn protect<D: Disk>(
 ) -> Result<Record> {
     let meta = store.current();
     let saved = saved_ids(disk).await?;
-    let last_known = saved.iter().copied().fold(found.last_known(), Ord::min);
+    let last_known = match found.is_meta_mismatched {
+        // Nothing shows that the shards that the metadata has dropped were the ones on this disk.
+        true => (ShardGroupId(0), ShardId(0)),
+        false => saved.iter().copied().fold(found.last_known(), Ord::min),
+    };
     let record = known_shards::read(disk, &meta).await;
     let displaced = known_shards::displaced(&record.shards, &meta);
     let known = known_shards::read_since_recovery(disk, meta.cluster_id).await;

@@ -4,10 +4,11 @@
 //! refusal, and this module carries the action out. The [`registrar`] registers the process with its cluster.
 //! A node without metadata contacts its [`seeds`]. If all are empty, [`formation`] selects one to bootstrap.
 //! [`recovery`] and [`retained`] handle a cluster that was recovered from a lost majority, and
-//! [`later_shards`] a meta directory that was restored from an older copy.
+//! [`later_shards`] a meta directory that was restored from an older copy, or whose [`last_run`] differs.
 
 mod decision;
 mod formation;
+pub(super) mod last_run;
 mod later_shards;
 mod lineage;
 mod observe;
@@ -112,7 +113,8 @@ pub(crate) async fn open_meta<D: Disk>(
     if required > FEATURE_LEVEL {
         return Err(PlainError::new(MetaError::FeatureLevel { supported: FEATURE_LEVEL, required }));
     }
-    let mut found = observe::directories(runtime, &meta, data_disk, joins).await.map_err(PlainError::new)?;
+    let observed = observe::directories(runtime, &meta, [&meta_disk, data_disk], joins).await;
+    let mut found = observed.map_err(PlainError::new)?;
     let decision = decide(found.state);
     if matches!(decision, Err(Refusal::StandaloneWalMissing | Refusal::OnlyReplicaWalMissing)) {
         observe::record_missing_wal(data_disk, &found.identity).await;
@@ -156,7 +158,7 @@ pub(crate) async fn open_meta<D: Disk>(
     if let Some(peers) = peers
         && let Some(watcher) = RecoveryWatcher::new(runtime, &meta, &peers, Identity { node, ..identity })
     {
-        let replaced = watcher.run(meta_disk, data_disk.clone());
+        let replaced = watcher.run(meta_disk.clone(), data_disk.clone());
         runtime.spawn(Priority::Control, async move { (peers.on_removed)(replaced.await) });
     }
     let retained = retained::load(data_disk).await.map_err(PlainError::new)?;
@@ -167,6 +169,9 @@ pub(crate) async fn open_meta<D: Disk>(
         Vec::from_iter(later_shards.iter().copied().filter(|it| retained.contains(&it.ids())));
     later_shards.retain(|it| it.shard.0 > cluster_meta.last_shard_id);
     shard_record::save_at_startup(data_disk, &cluster_meta, &later_shards, &retained_shards).await;
+    if let Err(error) = last_run::mark([&meta_disk, data_disk], runtime.random()).await {
+        tracing::warn!(%error, "failed to mark the meta and data directories; the next startup tries again");
+    }
     Ok((
         meta,
         start::InitialState {

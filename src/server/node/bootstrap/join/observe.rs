@@ -16,6 +16,7 @@ use tidemark_meta::{ClusterMeta, MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
+use super::last_run;
 use super::lineage::Lineage;
 use crate::cores::arrivals;
 use crate::node::bootstrap::identity::Identity;
@@ -40,6 +41,8 @@ pub(super) struct Observation {
     pub is_wal_mismatched: bool,
     /// Whether the meta directory is older than the data directory.
     pub is_meta_outdated: bool,
+    /// Whether the meta and data directories were not last used together.
+    pub is_meta_mismatched: bool,
     /// Whether the node has received a replica since the time of its meta directory.
     pub has_later_replica: bool,
     /// The last shard group on disk, if the meta directory does not know it: it lags, or was restored.
@@ -60,7 +63,7 @@ impl Observation {
 pub(super) async fn directories<D: Disk>(
     runtime: &Runtime,
     store: &MetaStore,
-    disk: &D,
+    [meta_disk, disk]: [&D; 2],
     joins: bool,
 ) -> Result<Observation> {
     let metadata = store.current();
@@ -116,6 +119,7 @@ pub(super) async fn directories<D: Disk>(
         lineage,
         accepts_data_loss,
         is_meta_outdated,
+        is_meta_mismatched: has_data && metadata.index > 0 && last_run::differs([meta_disk, disk]).await?,
         later_group: later_group.filter(|_| has_data && owner.is_some()).map(ShardGroupId),
         has_later_shard: known_shards::read_since_recovery(disk, metadata.cluster_id)
             .await
