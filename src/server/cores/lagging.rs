@@ -11,8 +11,8 @@ use std::rc::Rc;
 use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_runtime::{SharedAtomics, SharedSlots};
 
-/// A lost hint is remembered for at least this long, to include writes that have yet to be acknowledged.
-const UNHINTED_NS: u64 = 5_000_000_000;
+/// Hints that are lost within this time of each other count as one incident.
+const INCIDENT_GAP_NS: u64 = 5_000_000_000;
 
 /// A shard and one of its owners.
 pub type Replica = (ShardId, NodeId);
@@ -32,7 +32,8 @@ pub struct LaggingReplicas(Rc<Inner>);
 
 struct Inner {
     next_id: Cell<u64>,
-    /// For each node, the time at which a hint was last dropped or could not be stored.
+    /// For each node, the time at which a hint was last dropped or could not be stored. It is never
+    /// forgotten, because the hint's write may be acknowledged any time later.
     unhinted: RefCell<BTreeMap<NodeId, u64>>,
     shared: SharedLags,
     core: usize,
@@ -50,8 +51,8 @@ pub(crate) struct SharedLags {
 struct Records {
     /// The replica and timestamp of each acknowledged batch that is in flight, by a unique id.
     in_flight: BTreeMap<u64, (Replica, u64)>,
-    /// The timestamp of the newest write that each replica missed.
-    missed: BTreeMap<Replica, u64>,
+    /// The timestamps of the oldest and the newest write that each replica missed.
+    missed: BTreeMap<Replica, (u64, u64)>,
 }
 
 impl SharedLags {
@@ -77,27 +78,24 @@ impl LaggingReplicas {
     /// Records a write that a replica did not store. Its hint must already be stored, or recorded as failed.
     pub(crate) fn record_missed(&self, replica: Replica, timestamp: u64) {
         self.update(|records| {
-            let newest = records.missed.entry(replica).or_default();
-            *newest = timestamp.max(*newest);
+            let (oldest, newest) = records.missed.entry(replica).or_insert((timestamp, timestamp));
+            (*oldest, *newest) = (timestamp.min(*oldest), timestamp.max(*newest));
         });
     }
 
     /// Records that a hint for `node` is lost. Returns false if that also happened recently.
     pub(crate) fn record_unhinted(&self, node: NodeId, now: u64) -> bool {
-        self.0.unhinted.borrow_mut().insert(node, now).is_none()
+        self.0.unhinted.borrow_mut().insert(node, now).is_none_or(|last| now >= last + INCIDENT_GAP_NS)
     }
 
     /// Removes the missed writes that are older than everything that this core has `pending` for their node.
-    /// If hints for that node were lost, a write stays until the cluster's `watermark` has passed it.
-    pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, watermark: u64, now: u64) {
-        let mut unhinted = self.0.unhinted.borrow_mut();
+    /// A write from before the last loss of a hint stays until the cluster's `watermark` has passed it.
+    pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, watermark: u64) {
+        let unhinted = self.0.unhinted.borrow();
         self.update(|Records { missed, .. }| {
-            missed.retain(|(_, node), newest| {
-                unhinted.contains_key(node) && *newest >= watermark
-                    || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
-            });
-            unhinted.retain(|node, lost| {
-                now < *lost + UNHINTED_NS || missed.keys().any(|(_, other)| other == node)
+            missed.retain(|(_, node), (oldest, newest)| {
+                unhinted.get(node).is_some_and(|lost| *oldest <= *lost && *lost.min(newest) >= watermark)
+                    || pending.get(node).is_some_and(|first| *first <= *newest)
             });
         });
     }
@@ -136,5 +134,34 @@ pub(crate) struct LagGuard {
 impl Drop for LagGuard {
     fn drop(&mut self) {
         self.tracker.update(|records| _ = records.in_flight.remove(&self.id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+    const MINUTE: u64 = 60_000_000_000;
+
+    /// Loses a hint at `MINUTE`. The write at `timestamp` is acknowledged only after a later cleanup.
+    fn is_lagging(timestamp: u64, watermark: u64) -> bool {
+        let lagging = LaggingReplicas::new(SharedLags::new(1), 0);
+        lagging.record_unhinted(NODE, MINUTE);
+        lagging.remove_delivered(&BTreeMap::new(), 0);
+        lagging.record_missed((ShardId(1), NODE), timestamp);
+        lagging.remove_delivered(&BTreeMap::new(), watermark);
+        !lagging.list(0, u64::MAX).is_empty()
+    }
+
+    #[test]
+    fn write_whose_hint_may_be_lost_lags_until_the_watermark_passes_it() {
+        assert!(is_lagging(7, 7));
+        assert!(!is_lagging(7, 8));
+    }
+
+    #[test]
+    fn write_from_after_a_lost_hint_lags_only_until_its_own_hint_is_delivered() {
+        assert!(!is_lagging(MINUTE + 1, 0));
     }
 }

@@ -85,7 +85,7 @@ impl<D: Disk> Server<D> {
         // The last node of a cluster has no replica to fetch its missed writes from.
         let is_alone = self.cores.view().current().nodes.len() < 2;
         let watermark = if is_alone { u64::MAX } else { self.cores.cluster_progress().watermark };
-        self.cores.lagging().remove_delivered(&pending, watermark, clock);
+        self.cores.lagging().remove_delivered(&pending, watermark);
         let shards = self.reports.shards.borrow();
         // A shard that has left this core may be on another, whose report must not be contradicted.
         let is_shared = |shard| shards.get(&shard).is_some_and(|shard| shard.has_replica_on(request.caller));
