@@ -292,7 +292,9 @@ impl Run {
             self.trace(|| format!("{cause:?} destroyed the last copy of {key} (write #{write})"));
             self.count("destroyed points", 1);
             let points = history.operations[write].points_mut().iter_mut();
-            points.filter(|point| point.key == key).for_each(|point| point.destroyed_by = Some(cause));
+            points
+                .filter(|point| point.key == key)
+                .for_each(|point| point.destroyed_by = Some((cause, self.now_ns())));
         }
     }
 }

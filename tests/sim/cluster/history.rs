@@ -106,8 +106,8 @@ pub struct Point {
     pub shard: Option<ShardId>,
     /// The nodes that have ever been seen to store the point.
     pub stored_on: BTreeSet<NodeId>,
-    /// Set if a fault destroyed the last copy. The point may still come back.
-    pub destroyed_by: Option<Cause>,
+    /// Set if a fault destroyed the last copy, with the time. The point may still come back.
+    pub destroyed_by: Option<(Cause, u64)>,
 }
 
 pub enum Action {
