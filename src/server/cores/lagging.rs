@@ -12,7 +12,7 @@ use tidemark_engine::data::{NodeId, ShardId};
 use tidemark_runtime::{SharedAtomics, SharedSlots};
 
 /// Hints that are lost within this time of each other count as one incident.
-const INCIDENT_GAP_NS: u64 = 5_000_000_000;
+const INCIDENT_GAP_NS: u64 = 300_000_000_000;
 
 /// A shard and one of its owners.
 pub type Replica = (ShardId, NodeId);
