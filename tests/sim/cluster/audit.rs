@@ -18,6 +18,9 @@ use super::names::policy;
 use super::run::Run;
 use super::world::address;
 
+/// How often a node polls the status of its peers.
+const POLL_INTERVAL_NS: u64 = 1_000_000_000;
+
 /// How long a node keeps resending a proposal.
 const PROPOSAL_TIMEOUT_NS: u64 = 10_000_000_000;
 
@@ -280,7 +283,13 @@ impl Run {
             had_copy && !audit.has_protected_copy(history, written, shard)
         };
         let destroyed = select_points(audit, history, is_destroyed);
-        self.mark_destroyed(history, destroyed, cause);
+        let remaining = &audit.disks[node].contents.values;
+        let mut removed =
+            previous.values.iter().filter(|(key, id)| remaining.get(key) != Some(id)).peekable();
+        let is_unpolled = cause == Cause::Rollback
+            && removed.peek().is_some()
+            && removed.all(|(_, id)| self.now_ns() < history.operations[*id].start_ns + POLL_INTERVAL_NS);
+        self.mark_destroyed(history, destroyed, if is_unpolled { Cause::UnpolledRollback } else { cause });
         if cause == Cause::CorruptBlock {
             audit.corrupt_ns = Some(self.now_ns());
         }
@@ -292,9 +301,7 @@ impl Run {
             self.trace(|| format!("{cause:?} destroyed the last copy of {key} (write #{write})"));
             self.count("destroyed points", 1);
             let points = history.operations[write].points_mut().iter_mut();
-            points
-                .filter(|point| point.key == key)
-                .for_each(|point| point.destroyed_by = Some((cause, self.now_ns())));
+            points.filter(|point| point.key == key).for_each(|point| point.destroyed_by = Some(cause));
         }
     }
 }

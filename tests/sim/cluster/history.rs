@@ -91,6 +91,8 @@ impl fmt::Display for Key {
 pub enum Cause {
     LostDirectory,
     Rollback,
+    /// A rollback that has removed only the writes of the node's last second, which no peer need have seen.
+    UnpolledRollback,
     DeletedHints,
     CorruptBlock,
     CorruptWal,
@@ -106,8 +108,8 @@ pub struct Point {
     pub shard: Option<ShardId>,
     /// The nodes that have ever been seen to store the point.
     pub stored_on: BTreeSet<NodeId>,
-    /// Set if a fault destroyed the last copy, with the time. The point may still come back.
-    pub destroyed_by: Option<(Cause, u64)>,
+    /// Set if a fault destroyed the last copy. The point may still come back.
+    pub destroyed_by: Option<Cause>,
 }
 
 pub enum Action {

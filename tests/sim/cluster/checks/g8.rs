@@ -12,9 +12,6 @@ use crate::cluster::run::Run;
 /// Time allowed for a loss to be reported once the replicas are equal.
 const REPORT_TIMEOUT_SECONDS: u32 = 30;
 
-/// Peers may not have seen the writes of a node's last second, and then cannot miss them after its restart.
-const POLL_INTERVAL_NS: u64 = 1_000_000_000;
-
 /// Checks the loss reports at the end of the run. G1 covers the writes that no fault destroyed.
 pub async fn wait_for_reports(run: &Run) -> Verdict {
     let check_now = || check(run, &run.audit.borrow(), &run.history.borrow());
@@ -79,7 +76,7 @@ fn is_of_dropped_writes(audit: &Audit, history: &History, report: &LossReport) -
 fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
     let losses = &audit.meta.losses;
     for (written, shard) in history.undeleted(&audit.meta) {
-        let Some((cause, destroyed_ns)) = written.point.destroyed_by else { continue };
+        let Some(cause) = written.point.destroyed_by else { continue };
         if survives(audit, history, written, shard) {
             continue;
         }
@@ -87,13 +84,12 @@ fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
         let is_reported = losses.unlisted_shards > 0
             || reported.any(|lost| lost.id == shard.id && lost.time.contains(written.point.key.time()));
         // These faults leave a disk that looks as if the write had never arrived.
-        let is_unpolled = destroyed_ns < written.write.start_ns + POLL_INTERVAL_NS;
         let is_undetectable = matches!(cause, Cause::Rollback | Cause::DeletedHints | Cause::CorruptWalTail)
-            && ((run.fewest_replicas.get() == 1 || is_unpolled) && cause != Cause::DeletedHints
+            && (run.fewest_replicas.get() == 1 && cause != Cause::DeletedHints
                 || !has_witness(run, audit, history, written, shard));
         let is_overwritten = matches!(cause, Cause::CorruptBlock | Cause::CorruptWal)
             && was_only_replica_rolled_back(run, written);
-        if !is_reported && !is_undetectable && !is_overwritten {
+        if !is_reported && !is_undetectable && !is_overwritten && cause != Cause::UnpolledRollback {
             return Err(format!("{written} was lost through {cause:?}, but no loss is reported"));
         }
     }
